@@ -45,6 +45,7 @@ _PURPOSES: Final = {
     "tests/offered/": "What users were offered, and data of earlier versions",
     "tests/raft/": "Consensus: the core by the paper, the log on disk, links",
     "tests/raft/scenarios/": "Stories about Raft, with their traces",
+    "tests/raft/support/": "Helpers that need only the library: servers, disks, a small state machine",
     "tests/roads/": "Each rule for requests, on each road to the data",
     "tests/simulation/": "Whole clusters in one process, with faults drawn from a seed",
     "tests/support/": "Nodes, faults, a checker of histories",

@@ -7,21 +7,18 @@ import sys
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from importlib.util import find_spec
-from pathlib import Path
 
 import psutil
 import pytest
-from hypothesis import HealthCheck, settings
 
 from kvstore.client import client
 from kvstore.client import pool as client_nodes
 from kvstore.client.login import Login
 from kvstore.manager.client_port import use_login
-from raft.config import NodeConfig
+from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.fake_cluster import Pauses
-from tests.support.trio import ENDLESS, QUICK, Trio
 
 # Nodes that compile their source at each start would take twice as long.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -34,12 +31,6 @@ if find_spec("django") is None:
 # The time for processes to end after a signal. Only a module that leaves one running waits this
 # long.
 GRACE_S = 60.0
-
-# No time limits for examples: these would measure the machine, not the code.
-settings.register_profile(
-    "any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow]
-)
-settings.load_profile("any machine")
 
 
 def _processes(marker: str) -> set[psutil.Process]:
@@ -115,56 +106,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture
-def restless_threads() -> Iterator[None]:
-    """Make threads take turns so often that they interrupt each other within a step."""
-    interval_s = sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    yield
-    sys.setswitchinterval(interval_s)
-
-
-@pytest.fixture
 def pauses(monkeypatch: pytest.MonkeyPatch) -> Pauses:
     """A clock for all clients of this test."""
     clock = Pauses()
     monkeypatch.setattr(client, "time", clock)
     monkeypatch.setattr(client_nodes, "time", clock)
     return clock
-
-
-@pytest.fixture
-def make_trio(tmp_path: Path) -> Iterator[Callable[..., Trio]]:
-    """Makes clusters in this process. In the end they are stopped, and no thread may have died.
-
-    The first node is the primary. If ``elected`` is False, it is cut off instead, so that the
-    others elect nobody before their timeout.
-    """
-    made: list[Trio] = []
-
-    def make(config: NodeConfig = QUICK, count: int = 3, *, elected: bool = True) -> Trio:
-        trio = Trio(tmp_path, config, count)
-        made.append(trio)
-        if not elected:
-            trio.isolate(trio.servers[0])
-        trio.start()
-        if elected:
-            trio.elect(trio.servers[0])
-        return trio
-
-    yield make
-
-    for trio in made:
-        trio.stop()
-        for server in trio.servers:
-            assert not server.fatal, server.fatal
-
-
-@pytest.fixture(scope="module")
-def shared_trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Trio]:
-    """One cluster for all tests of a module that leave it as they found it."""
-    trio = Trio(tmp_path_factory.mktemp("trio"), ENDLESS).start()
-    trio.elect(trio.servers[0])
-    yield trio
-    trio.stop()
-    for server in trio.servers:
-        assert not server.fatal, server.fatal

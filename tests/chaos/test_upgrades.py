@@ -15,7 +15,7 @@ from tests.chaos.links import Network
 from tests.chaos.plain import PlainClients
 from tests.chaos.stage import ChaosCluster
 from tests.chaos.workloads import Load, Notes
-from tests.support.released import older_program
+from tests.support.older_server import older_program
 
 RELEASE: Final = "0.4.0"
 SEED: Final = 7

@@ -81,10 +81,18 @@ from raft.tls import Certificates, TlsSocket
 from tests.fuzzing.mutations import mutated
 from tests.kvstore.test_resp import replies_of
 from tests.kvstore.test_server import Baseline, exchange, receive_all
+from tests.raft.support.certificates import make_certificates
+from tests.raft.support.log_files import (
+    IDENTITY,
+    VOTE,
+    entries,
+    entry,
+    open_log,
+    segments,
+    write_log,
+)
 from tests.raft.test_frames import CLUSTER, MESSAGES, A, B, C, decode, decoder
-from tests.support.certificates import make_certificates
 from tests.support.cluster import SHORT_TIMERS, Cluster
-from tests.support.log_files import IDENTITY, VOTE, entries, entry, open_log, segments, write_log
 from tests.support.prompt_node import agree_on
 from tests.support.rdb_values import VALUES
 from tests.support.states import (

@@ -32,7 +32,7 @@ from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.tls import Certificates
 from raft.waiting import Pending
-from tests.support.certificates import make_certificates
+from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import LineConnection, eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, serving
 

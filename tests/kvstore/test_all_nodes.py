@@ -15,7 +15,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.service import all_nodes
 from kvstore.service.all_nodes import ASK, PIECE_BYTES, AllNodes, Question
 from kvstore.state.payload import decode_words, encode_payload
-from tests.support.trio import PATIENCE_S, eventually, in_thread
+from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
 NAMES = "node1", "node2", "node3"
 

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.manager.manager import SERVER_SCRIPT
 from tests.support.cluster import ENDLESS_TIMERS, Cluster, RespConnection
-from tests.support.released import older_program
+from tests.support.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 

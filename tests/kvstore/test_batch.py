@@ -17,10 +17,10 @@ from kvstore.server.listener import TCPServer
 from kvstore.state.payload import decode_payload
 from kvstore.version import PROGRAM
 from raft.waiting import Pending
+from tests.raft.support.waits import in_thread
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, connect
 from tests.support.states import read_one, write
-from tests.support.trio import in_thread
 
 
 class HoldingNode(PromptNode):

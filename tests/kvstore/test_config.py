@@ -17,7 +17,7 @@ from kvstore.settings.config import SETTINGS, AddressNotHereError, ConfigError, 
 from kvstore.settings.parsing import FIELDS, merged_flags, parse_settings, parse_size, service_links
 from kvstore.settings.validation import check_files
 from raft.config import TICK_S
-from tests.support.certificates import make_certificates
+from tests.raft.support.certificates import make_certificates
 
 
 def settings(*argv: str, **environ: str) -> Settings:

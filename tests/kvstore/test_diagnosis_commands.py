@@ -18,9 +18,9 @@ from kvstore.state.payload import PLAIN
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
+from tests.raft.support.waits import PATIENCE_S, in_thread
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
-from tests.support.trio import PATIENCE_S, in_thread
 
 
 @pytest.mark.parametrize(

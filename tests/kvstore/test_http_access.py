@@ -26,7 +26,7 @@ from kvstore.version import PROGRAM
 from raft.membership import Identity
 from raft.status import NodeStatus
 from raft.tls import Certificates
-from tests.support.certificates import make_certificates
+from tests.raft.support.certificates import make_certificates
 from tests.support.prompt_node import PromptNode, agree_on, serving
 from tests.support.states import write
 

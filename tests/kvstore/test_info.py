@@ -14,9 +14,9 @@ from kvstore.service.statistics import Excess
 from kvstore.state.libraries import Function, Library, encode_libraries
 from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM
+from tests.raft.support.waits import PATIENCE_S, in_thread
 from tests.support.prompt_node import PromptNode, agree_on, blocked, client_of, connect
 from tests.support.states import write
-from tests.support.trio import PATIENCE_S, in_thread
 
 EXPORTER_FIELDS = Path(__file__).with_name("exporter_fields.txt")
 DEFAULT = (

@@ -14,8 +14,8 @@ from kvstore.server.listener import TCPServer
 from kvstore.state.store import SCRIPT, KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.older_server import older_program
 from tests.support.prompt_node import PromptNode, agree_on, client_of
-from tests.support.released import older_program
 from tests.support.states import flush, load, open_db, write
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import traceback
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from kvstore.client.login import Login, parse_nodes
 from kvstore.manager.reports import ManagerError
 from kvstore.manager.transfer import take_over
+from raft.sockets import listen
 from tests.support.fake_cluster import closed_address
 
 
@@ -55,3 +57,9 @@ def test_import_when_it_fails_then_the_error_does_not_show_the_password(
     with closed_address() as address, pytest.raises(ManagerError, match=said) as caught:
         take_over(f"redis://:s3cret@{address}{path}", [], Login(), lambda _: None)
     assert "s3cret" not in str(caught.value)
+
+
+def test_connection_to_a_node_sends_small_messages_without_delay() -> None:
+    """Else a request that is sent in several parts takes 40 ms."""
+    with listen("127.0.0.1", 0) as there, Login().connect(there.getsockname(), 5) as sock:
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)

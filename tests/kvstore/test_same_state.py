@@ -26,8 +26,8 @@ from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
 from tests.differential.histories import Writer
 from tests.support.effects import HeardEffects
-from tests.support.raft_servers import StoredRows
 from tests.support.states import NOW, read_one, small_blocks
+from tests.support.stored_rows import StoredRows
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -21,7 +21,7 @@ from raft.frames import Hello, encode_handshake, encode_message
 from raft.handshake import receive_handshake
 from raft.membership import new_id
 from raft.messages import VoteRequest
-from tests.support.certificates import make_certificates
+from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import SHORT_TIMERS, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

@@ -32,7 +32,7 @@ from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM, USERS_LEVEL
 from tests.kvstore.test_store_model import COMMANDS, EVERYWHERE
-from tests.support.no_files import no_more_files
+from tests.raft.support.no_files import no_more_files
 from tests.support.program import ROOT
 from tests.support.states import (
     NOW,

@@ -18,9 +18,10 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
+from tests.raft.support.released import RELEASED
 from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.older_server import older_program
 from tests.support.program import copy_program
-from tests.support.released import RELEASED, older_program
 
 OLDER = [version for version, release in RELEASED.items() if release.level < PROGRAM.level]
 LONG = "long " * 20_000  # which older versions keep whole

@@ -680,7 +680,7 @@ MUTANTS: Final = (
         "                self._saved_index = index\n"
         "                self._drop_log()\n"
         "                save()\n",
-        "tests/raft/test_order.py::test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole",
+        "tests/kvstore/test_moving_states.py::test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole",
     ),
     Mutant(
         "state-renamed-before-synced",
@@ -760,7 +760,7 @@ MUTANTS: Final = (
         "raft/snapshots.py",
         "        if chunk.offset == incoming.writer.received_bytes:\n",
         "        if chunk:\n",
-        "tests/raft/test_order.py::test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written",
+        "tests/kvstore/test_moving_states.py::test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written",
     ),
     Mutant(
         "state-checksum-unchecked",
@@ -776,7 +776,7 @@ MUTANTS: Final = (
         "raft/snapshots.py",
         "        if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:\n",
         "        if incoming is None:\n",
-        "tests/raft/test_order.py::test_chunk_of_another_transfer_begins_anew_and_the_old_one_is_refused",
+        "tests/kvstore/test_moving_states.py::test_chunk_of_another_transfer_begins_anew_and_the_old_one_is_refused",
     ),
     Mutant(
         "chunk-of-an-old-leader",
@@ -1450,7 +1450,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        _require_program(self.agreement.level, self.agreement.version)\n",
         "",
-        "tests/raft/test_node.py::test_restart_with_a_program_that_knows_less_than_the_state_then_it_says_so_and_does_not_lead",
+        "tests/kvstore/test_on_raft.py::test_restart_with_a_program_that_knows_less_than_the_state_then_it_says_so_and_does_not_lead",
     ),
     Mutant(
         "entries-of-many-commands-too-early",

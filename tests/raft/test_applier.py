@@ -19,8 +19,8 @@ from raft.membership import Membership, Snapshot
 from raft.upkeep import INTERVAL_S
 from raft.waiting import Pending
 from raft.writes import Writes
-from tests.support.raft_servers import flush, lead, server
-from tests.support.trio import PATIENCE_S, eventually, in_thread
+from tests.raft.support.raft_servers import flush, lead, server
+from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
 
 class Goes(StateMachine):

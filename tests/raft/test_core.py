@@ -18,7 +18,7 @@ from raft.errors import NoLeaderError, NotLeaderError
 from raft.log import RaftLog
 from raft.messages import AppendReply, ImpossibleMessageError, VoteReply, VoteRequest
 from raft.ready import RaftConfig, Role
-from tests.support.raft_servers import (
+from tests.raft.support.raft_servers import (
     CONFIG,
     acknowledge,
     answer,

@@ -23,7 +23,7 @@ from raft.messages import (
     VoteRequest,
 )
 from raft.ready import Role, SnapshotDue
-from tests.support.raft_servers import (
+from tests.raft.support.raft_servers import (
     CONFIG,
     acknowledge,
     answer,

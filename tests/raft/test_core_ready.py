@@ -17,7 +17,7 @@ from raft.errors import BusyError
 from raft.log import RaftLog, entry_bytes
 from raft.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
 from raft.ready import EntriesOnDisk, PayloadDue, RaftConfig, Role
-from tests.support.raft_servers import (
+from tests.raft.support.raft_servers import (
     CONFIG,
     SimDisk,
     acknowledge,

@@ -24,7 +24,7 @@ from raft.messages import (
     VoteRequest,
 )
 from raft.ready import EntriesOnDisk, Role, SnapshotDue
-from tests.support.raft_servers import (
+from tests.raft.support.raft_servers import (
     CONFIG,
     SimDisk,
     SimState,

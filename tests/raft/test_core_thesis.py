@@ -15,7 +15,7 @@ from raft.core import RaftCore
 from raft.election_timer import DEAD_LEADER_ATTEMPTS_MAX
 from raft.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
 from raft.ready import RaftConfig, Role
-from tests.support.raft_servers import (
+from tests.raft.support.raft_servers import (
     CONFIG,
     acknowledge,
     appends,

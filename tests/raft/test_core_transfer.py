@@ -10,7 +10,7 @@ from raft.core import RaftCore
 from raft.errors import BusyError, NoLeaderError
 from raft.messages import AppendReply, Message, Room, TimeoutNow, VoteReply, VoteRequest
 from raft.ready import Role
-from tests.support.raft_servers import (
+from tests.raft.support.raft_servers import (
     CONFIG,
     acknowledge,
     appends,

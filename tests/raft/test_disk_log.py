@@ -20,7 +20,7 @@ from raft.disk_index import DiskIndex
 from raft.disk_log import Recovered, ReplicationLog
 from raft.entries import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, HardState
 from raft.membership import Member, Membership
-from tests.support.log_files import (
+from tests.raft.support.log_files import (
     IDENTITY,
     VOTE,
     WatchedDisk,
@@ -34,8 +34,8 @@ from tests.support.log_files import (
     segments,
     write_log,
 )
-from tests.support.no_files import no_more_files
-from tests.support.program import ROOT
+from tests.raft.support.no_files import no_more_files
+from tests.raft.support.root import ROOT
 
 # ---- Keeping -----------------------------------------------------------------------------------
 

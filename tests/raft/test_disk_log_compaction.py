@@ -19,7 +19,7 @@ from raft.disk import DiskRefusesError
 from raft.disk_log import Recovered, ReplicationLog
 from raft.entries import Entry, EntryKind, HardState
 from raft.membership import Member, Membership
-from tests.support.log_files import (
+from tests.raft.support.log_files import (
     VOTE,
     PowerLossDisk,
     WatchedDisk,

@@ -10,7 +10,7 @@ import pytest
 from raft import disk_format, disk_log
 from raft.disk_format import CorruptLogError, UnknownFormatError
 from raft.entries import Entry, EntryKind, HardState
-from tests.support.log_files import (
+from tests.raft.support.log_files import (
     WatchedDisk,
     append_raw,
     entries,

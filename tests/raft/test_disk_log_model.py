@@ -21,7 +21,7 @@ from raft import disk_log
 from raft.disk_log import Recovered, ReplicationLog
 from raft.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState
 from raft.kept_log import member_log, parts_after, read_part
-from tests.support.log_files import IDENTITY, PowerLossDisk, entry, segments
+from tests.raft.support.log_files import IDENTITY, PowerLossDisk, entry, segments
 
 
 class LogMachine(RuleBasedStateMachine):

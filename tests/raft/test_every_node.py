@@ -15,7 +15,6 @@ from functools import partial
 
 import pytest
 
-from kvstore.version import PROGRAM
 from raft.disk_health import DISK_FLOOR_BYTES
 from raft.errors import (
     AskAgainError,
@@ -24,19 +23,13 @@ from raft.errors import (
     OutcomeUnknownError,
     OutdatedError,
 )
+from raft.messages import BROUGHT_BY, Program
 from raft.waiting import Pending
-from tests.support.trio import (
-    ENDLESS,
-    PATIENCE_S,
-    QUICK,
-    Server,
-    Trio,
-    command,
-    eventually,
-    in_thread,
-    replies,
-)
+from tests.raft.support.keys import command
+from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
+from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
+PROGRAM = Program(max(BROUGHT_BY), "9.9.9")  # one that knows all messages
 QUICK_NOW = replace(QUICK, program=PROGRAM)
 ENDLESS_NOW = replace(ENDLESS, program=PROGRAM)
 LEASES = replace(QUICK_NOW, lease_reads=True)
@@ -49,7 +42,7 @@ def increment(server: Server) -> object:
     """
     while True:
         with suppress(AskAgainError, NoLeaderError):
-            (reply,) = replies(server.node.propose([command("INCR", "n")], may_follow=True))
+            (reply,) = server.node.propose([command("INCR", "n")], may_follow=True).results
             return reply
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raft.core import RaftCore
 from raft.follower_reads import ASK_AGAIN_TICKS, FollowerReads
 from raft.messages import ReadIndexReply, ReadIndexRequest
-from tests.support.raft_servers import append, flush, server
+from tests.raft.support.raft_servers import append, flush, server
 
 
 def follower(term: int = 1) -> RaftCore:

@@ -12,7 +12,7 @@ from raft.forwarding import ASK_AGAIN_TICKS, PARCELS_MAX, Forwarding, Intake, ma
 from raft.messages import Proposal, ProposalReply, Refusal
 from raft.waiting import Pending
 from raft.writes import Writes
-from tests.support.raft_servers import append, lead, server
+from tests.raft.support.raft_servers import append, lead, server
 
 BOOT = 7
 

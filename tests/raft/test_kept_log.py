@@ -17,7 +17,7 @@ from raft.kept_log import (
     parts_after,
     read_part,
 )
-from tests.support.log_files import VOTE, entries, flip, open_log
+from tests.raft.support.log_files import VOTE, entries, flip, open_log
 
 SMALL = 200  # bytes: a few entries a segment
 

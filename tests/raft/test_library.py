@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.manager.ports import free_ports
-from tests.support.cluster import eventually
-from tests.support.program import ROOT
+from tests.raft.support.ports import free_ports
+from tests.raft.support.root import ROOT
+from tests.raft.support.waits import eventually
 
 
 class Counters:

@@ -8,7 +8,7 @@ import pytest
 
 from raft.entries import Entry, EntryKind
 from raft.log import RaftLog, entry_bytes
-from tests.support.raft_servers import log_of, runs_of
+from tests.raft.support.raft_servers import log_of, runs_of
 
 
 def make_log(*terms: int, window_bytes_max: int = 1 << 20) -> RaftLog:

@@ -12,7 +12,7 @@ import pytest
 from raft.loop import Loop
 from raft.poll import ENDS
 from raft.sockets import listen
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.raft.support.waits import PATIENCE_S, eventually
 
 
 @pytest.fixture(params=["epoll", "poll"])

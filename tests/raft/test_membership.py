@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft.membership import Membership, MembershipLog
-from tests.support.raft_servers import membership
+from tests.raft.support.raft_servers import membership
 
 
 def membership_log() -> MembershipLog:

@@ -1,4 +1,4 @@
-"""Whole nodes: real threads, sockets and disks around the core (see ``tests/support/trio.py``)."""
+"""Whole nodes: real threads, sockets and disks around the core (see ``tests/raft/support/trio.py``)."""
 
 from __future__ import annotations
 
@@ -15,13 +15,8 @@ from pathlib import Path
 
 import pytest
 
-import kvstore.state.store
 import raft.node
 import raft.questions
-from kvstore.errors import BadRequestError
-from kvstore.errors import BusyError as NotNowError
-from kvstore.service.cluster_commands import change_members
-from kvstore.version import PROGRAM
 from raft.config import NodeConfig
 from raft.entries import DATA_BYTES_MAX, Entry
 from raft.errors import (
@@ -33,20 +28,13 @@ from raft.errors import (
     TooLargeError,
 )
 from raft.frames import FrameError
-from raft.membership import Member, Membership, new_id
-from raft.messages import FIRST_PROGRAM, AppendReply, HashReport, SnapshotChunk
-from raft.node import RaftNode
+from raft.membership import Member
+from raft.messages import AppendReply, HashReport, SnapshotChunk
 from raft.timer import Ticker
 from raft.waiting import Pending
-from tests.support.trio import (
-    PATIENCE_S,
-    QUICK,
-    Server,
-    Trio,
-    command,
-    eventually,
-    in_thread,
-)
+from tests.raft.support.keys import KeysMachine, command
+from tests.raft.support.trio import QUICK, Server, Trio
+from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.proof]
 
@@ -228,27 +216,6 @@ def test_propose_when_the_leader_is_cut_off_then_the_outcome_is_unknown(
 
 
 # ---- Death -------------------------------------------------------------------------------------
-
-
-def test_restart_with_a_program_that_knows_less_than_the_state_then_it_says_so_and_does_not_lead(
-    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The log may no longer have the entry that raised the level, but the state tells it too."""
-    trio = make_trio(count=1)
-    trio.leader().node.propose([command("LEVEL", str(PROGRAM.level), PROGRAM.version)])
-    trio.stop()
-
-    with monkeypatch.context() as patch:
-        patch.setattr(kvstore.state.store, "PROGRAM", FIRST_PROGRAM)
-        trio.start()
-        (server,) = trio.servers
-        trouble, may_lead = server.status.trouble, server.driver.core.may_campaign
-        trio.stop()
-
-    assert f"start version {PROGRAM.version}" in trouble
-    assert not may_lead
-    trio.start()
-    assert trio.leader().status.trouble == ""
 
 
 def test_client_thread_that_meets_a_bug_of_the_node_takes_the_process_with_it(
@@ -603,19 +570,12 @@ def test_lease_when_a_new_leader_is_elected_then_it_waits_until_the_old_lease_ha
 # ---- Members -----------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def believed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Newcomers are let in without being dialled back: they are not there, or not yet."""
-    monkeypatch.setattr(RaftNode, "who_listens", lambda node, there: None)
+def put_member(leader: Server, member: Member) -> None:
+    """Add this learner, or give a member another address."""
+    members = leader.node.settled_membership()
+    leader.node.change_members(members, members.with_member(member))
 
 
-def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:
-    """The messages of a new node."""
-    words = (member.node_id, member.member_id, member.host, member.port, member.peer_port)
-    return [b"MEMBER", b"JOIN", *(str(word).encode() for word in words), boot_id.encode()]
-
-
-@pytest.mark.usefixtures("believed")
 def test_state_that_is_saved_has_the_membership_of_its_index(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -624,13 +584,13 @@ def test_state_that_is_saved_has_the_membership_of_its_index(
     leader = never_doubting(trio.leader(), monkeypatch)
     founded = leader.node.membership
     trio.isolate(leader)
-    in_thread(lambda: change_members(leader.node, joining(trio.place("n9"))))
+    in_thread(lambda: put_member(leader, trio.place("n9")))
     eventually(lambda: len(leader.node.membership.members) == 4, "it is proposed")
 
     leader.node.save_state()
 
-    header, _ = leader.state.load()
-    assert Membership.decode(header.membership) == founded
+    saved = KeysMachine(trio.directory / leader.member.node_id)
+    assert saved.position.membership == founded
 
 
 def test_messages_of_an_old_term_are_not_believed(
@@ -643,7 +603,7 @@ def test_messages_of_an_old_term_are_not_believed(
     me, sender, term = secondary.member.member_id, other.member.member_id, leader.status.term
     chunks: list[SnapshotChunk] = []
     monkeypatch.setattr(secondary.driver.keeper, "on_chunk", chunks.append)
-    index, state_hash = leader.set("k", "v"), leader.state_hash
+    index, state_hash = leader.set("k", "v"), leader.machine.state_hash
     trio.await_applied(index)
     audit = secondary.driver.audit
     eventually(lambda: audit._own[0] >= index, "it was asked for its hash")
@@ -662,116 +622,6 @@ def test_messages_of_an_old_term_are_not_believed(
     assert not secondary.status.trouble
 
 
-@pytest.mark.usefixtures("believed")
-def test_add_member_when_name_or_address_is_anothers_then_it_is_refused(shared_trio: Trio) -> None:
-    """A new member under an old name has lost what the old one had voted and acknowledged (T12).
-
-    While that one lives, there is nothing to take the place of. A second process under one member's
-    id is that of a data directory that was copied.
-    """
-    leader = shared_trio.leader()
-    taken = shared_trio.servers[0].member
-    namesake = shared_trio.place(taken.node_id)
-    neighbour = shared_trio.place("other")._replace(host=taken.host, port=taken.port)
-    original = shared_trio.others(leader)[0].member
-    copy = original._replace(port=namesake.port, peer_port=namesake.peer_port)
-
-    with pytest.raises(BadRequestError, match=f"name {taken.node_id} is taken"):
-        change_members(leader.node, joining(namesake))
-    with pytest.raises(BadRequestError, match="is taken by"):
-        change_members(leader.node, joining(neighbour))
-    with pytest.raises(BadRequestError, match="already running"):
-        change_members(leader.node, joining(copy, new_id()))
-    with pytest.raises(NotLeaderError):
-        change_members(shared_trio.others(leader)[0].node, joining(shared_trio.place("late")))
-    assert len(leader.status.members) == 3
-
-
-@pytest.mark.parametrize(
-    ("place", "word"),
-    [
-        (2, b"../n9"),
-        (3, b"0123"),
-        (4, b"127.0.0..4"),
-        (4, b"a" * 64),
-        (4, b"fe80::1::2"),
-        (5, b"80000"),
-        (6, b"0"),
-        (6, b"x"),
-    ],
-)
-def test_add_member_when_nobody_could_dial_it_then_it_is_refused(
-    shared_trio: Trio, place: int, word: bytes
-) -> None:
-    """Every node dials the addresses in the log, for ever. So they are checked before (promise G8)."""
-    leader = shared_trio.leader()
-    argv = joining(shared_trio.place("n9"))
-    argv[place] = word
-
-    with pytest.raises(BadRequestError):
-        change_members(leader.node, argv)
-
-    assert len(leader.status.members) == 3
-
-
-def test_add_member_when_it_is_not_found_where_it_says_then_it_is_told_so(
-    shared_trio: Trio,
-) -> None:
-    """It could never hear of a primary. Not for good: a firewall may be opened meanwhile."""
-    leader = shared_trio.leader()
-    newcomer = shared_trio.place("n9")
-    secondary = shared_trio.others(leader)[0].member
-
-    with pytest.raises(NotNowError, match=r"n9 can't be reached .* \(Connection refused\)"):
-        change_members(leader.node, joining(newcomer))
-    with pytest.raises(NotNowError, match=r"n9 can't be reached .* \(another node answers\)"):
-        change_members(leader.node, joining(newcomer._replace(peer_port=secondary.peer_port)))
-
-    assert len(leader.status.members) == 3
-
-
-def test_add_member_when_it_is_of_program_0_1_0_then_it_is_let_in_if_all_work_at_its_level(
-    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """While that one joins, the system accepts connections for it, and nobody answers.
-
-    At a higher level it would end at the first entry, and as a voter take the majority with it.
-    """
-    monkeypatch.setattr(raft.questions, "ASK_TIMEOUT_S", 0.1)
-    trio = make_trio(count=1)
-    newcomer = trio.place("n9")
-    leader = trio.leader()
-    with socket.create_server(("127.0.0.1", newcomer.peer_port)):
-        with monkeypatch.context() as patch:
-            store = leader.machine.store
-            patch.setattr(store, "agreement", store.agreement._replace(level=2))
-            with pytest.raises(NotNowError, match="agreed on level 2: start a newer program"):
-                change_members(leader.node, joining(newcomer))
-        change_members(leader.node, joining(newcomer))
-
-    assert len(leader.status.members) == 2
-
-
-@pytest.mark.usefixtures("believed")
-def test_add_member_when_its_change_is_not_committed_then_it_is_not_said_to_be_in(
-    make_trio: Callable[..., Trio],
-) -> None:
-    """It may yet be taken back, and the newcomer would wait for a cluster that knows nothing."""
-    trio = make_trio()
-    leader = trio.leader()
-    newcomer = joining(trio.place("n9"))
-    for other in trio.others(leader):
-        trio.isolate(other)
-    first = in_thread(lambda: change_members(leader.node, newcomer))
-    eventually(lambda: len(leader.status.members) == 4, "it is proposed")
-
-    with pytest.raises(BusyError, match="under way"):
-        change_members(leader.node, newcomer)
-
-    assert isinstance(first.exception(timeout=PATIENCE_S), OutcomeUnknownError)
-
-
-@pytest.mark.usefixtures("believed")
 def test_change_of_members_when_they_are_others_meanwhile_then_it_is_not_made(
     make_trio: Callable[..., Trio],
 ) -> None:
@@ -779,7 +629,7 @@ def test_change_of_members_when_they_are_others_meanwhile_then_it_is_not_made(
     trio = make_trio(count=1)
     leader = trio.leader()
     before = leader.node.settled_membership()
-    change_members(leader.node, joining(trio.place("n9")))
+    put_member(leader, trio.place("n9"))
 
     with pytest.raises(BusyError, match="have changed"):
         leader.node.change_members(before, before.with_member(trio.place("n8")))
@@ -787,24 +637,6 @@ def test_change_of_members_when_they_are_others_meanwhile_then_it_is_not_made(
     assert len(leader.status.members) == 2
 
 
-def test_member_when_it_comes_back_at_another_address_then_all_follow_it_there(
-    make_trio: Callable[..., Trio],
-) -> None:
-    """It says where it is when it dials; its peers must not go on dialling where it was."""
-    trio = make_trio()
-    leader = trio.leader()
-    moved = trio.move(trio.others(leader)[0])
-    index = leader.set("k", "v")
-
-    moved.start()
-
-    trio.await_applied(index)
-    change_members(leader.node, joining(moved.member, moved.boot_id))
-    trio.await_applied(leader.set("k", "w"))
-    assert all(member.link in ("up", "") for member in leader.status.members)
-
-
-@pytest.mark.usefixtures("believed")
 def test_member_when_its_new_address_is_in_the_log_then_it_is_dialled_there(
     make_trio: Callable[..., Trio],
 ) -> None:
@@ -814,12 +646,11 @@ def test_member_when_its_new_address_is_in_the_log_then_it_is_dialled_there(
     moved = trio.move(trio.others(leader)[0])
     with socket.create_server(("127.0.0.1", moved.member.peer_port)) as there:
         there.settimeout(PATIENCE_S)
-        change_members(leader.node, joining(moved.member))
+        put_member(leader, moved.member)
 
         there.accept()[0].close()  # TimeoutError if nobody dials
 
 
-@pytest.mark.usefixtures("believed")
 def test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_still_reached(
     make_trio: Callable[..., Trio],
 ) -> None:
@@ -827,7 +658,7 @@ def test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_s
     trio = make_trio(count=1)
     leader = trio.leader()
     announced, here = trio.place("n9"), trio.place("n9")
-    change_members(leader.node, joining(announced))
+    put_member(leader, announced)
     newcomer = Server(trio, here._replace(member_id=announced.member_id), QUICK)
     trio.servers.append(newcomer)
     newcomer.start()
@@ -854,7 +685,8 @@ def test_link_when_its_member_was_removed_then_ends(make_trio: Callable[..., Tri
         return [t.name for t in threading.enumerate() if t.name == name and t not in others]
 
     assert len(links()) == 2
-    change_members(leader.node, [b"MEMBER", b"REMOVE", removed.member.node_id.encode()])
+    members = leader.node.settled_membership()
+    leader.node.change_members(members, members.without_member(removed.member.member_id))
 
     eventually(lambda: not links(), "nobody dials it any more")
     leader.set("k", "v")

@@ -1,18 +1,15 @@
-"""The driver and its disk: full, read-only, hanging, read from (see ``tests/support/trio.py``)."""
+"""The driver and its disk: full, read-only, hanging, read from (see ``tests/raft/support/trio.py``)."""
 
 from __future__ import annotations
 
 import errno
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 import pytest
 
 import raft.applier
-from kvstore.protocol.replies import Reply
-from kvstore.state.payload import encode_words
-from kvstore.state.store import Result
 from raft import founding
 from raft.applier import QUICK_BYTES_MAX
 from raft.disk import DiskRefusesError
@@ -25,8 +22,9 @@ from raft.machine import APPLY_S_MAX
 from raft.membership import Snapshot
 from raft.messages import AppendEntries, Room
 from raft.ready import Ready, Role
-from tests.support.states import read_one
-from tests.support.trio import PATIENCE_S, Server, Trio, command, eventually, in_thread
+from tests.raft.support.keys import command
+from tests.raft.support.trio import Server, Trio
+from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
 pytestmark = pytest.mark.proof
 
@@ -179,7 +177,7 @@ def test_state_of_a_later_term_when_it_takes_the_place_of_the_log_then_the_term_
                 return None  # another thread has a Ready, and there is one at a time
             core.step(AppendEntries("f" * 16, core.member_id, term, 0, 0, (), 0, 0))
             core.restore(Snapshot(1000, term, core.membership, 1))
-            server.machine.store.applied_index = driver.applier.applied_index = 1000
+            driver.applier.applied_index = 1000
             return core.ready()
 
     ready = eventually(restored, "its disk has nothing to do")
@@ -312,16 +310,16 @@ def test_applying_when_it_takes_long_then_the_threads_that_hear_peers_leave_it(
     leader = trio.leader()
     leader.set("k", "before")
     by: dict[str, list[str]] = {"quick": [], "slow": [], "large": []}
-    term, begin = leader.status.term, leader.machine.store.begin
+    term, apply = leader.status.term, leader.machine.keys.apply
 
-    def slow(index: int, data: bytes) -> Iterator[Result]:
+    def slow(data: bytes) -> object:
         (key,) = [key for key in by if key.encode() in data] or ["quick"]
         by[key].append(threading.current_thread().name)
         if key == "slow":
             time.sleep(2 * APPLY_S_MAX)
-        return begin(index, data)
+        return apply(data)
 
-    monkeypatch.setattr(leader.machine.store, "begin", slow)
+    monkeypatch.setattr(leader.machine.keys, "apply", slow)
     for _ in range(5):
         leader.node.propose([command("SET", "quick", "1")])
     in_thread(lambda: leader.node.propose([command("SET", "slow", "1")] * 20))  # may be given up
@@ -331,32 +329,3 @@ def test_applying_when_it_takes_long_then_the_threads_that_hear_peers_leave_it(
     assert set(by["slow"][1:]) == set(by["large"]) == {"raft-applier"}
     assert set(by["quick"]) != {"raft-applier"}  # which is what makes them quick
     assert leader.status.term == term
-
-
-def test_entry_when_it_takes_longer_than_an_election_then_its_leader_stays_and_readers_come_between(
-    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One entry may hold many commands, and each of them may be slow."""
-    trio = make_trio()
-    leader = trio.leader()
-    leader.set("n", "0")
-    machine, term, count = leader.machine, leader.status.term, 40
-    begin = machine.store.begin
-
-    def slow(index: int, data: bytes) -> Iterator[Result]:
-        for result in begin(index, data):
-            time.sleep(APPLY_S_MAX)
-            yield result
-
-    def length() -> Reply:
-        with machine.lock:
-            return read_one(machine.store, [b"STRLEN", b"n"], 1)
-
-    monkeypatch.setattr(machine.store, "begin", slow)
-    entry = encode_words(1, [[b"APPEND", b"n", b"x"]] * count)
-    in_thread(lambda: leader.node.propose([entry]))  # may be given up, and is done all the same
-
-    eventually(lambda: length() in range(2, count), "a reader comes between two commands")
-    eventually(lambda: length() == count + 1, "all of them are applied")
-    assert leader.status.term == term
-    assert leader.node.is_leader

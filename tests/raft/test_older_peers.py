@@ -14,9 +14,10 @@ from raft.forwarding import Stream
 from raft.frames import encode_message
 from raft.links import PeerLink
 from raft.messages import BROUGHT_BY, AppendEntries, Message, Program, Proposal
+from tests.raft.support.released import RELEASED, older_tree
+from tests.raft.support.trio import ENDLESS, Trio
+from tests.raft.support.waits import eventually
 from tests.raft.test_frames import CLUSTER, MESSAGES, A, B
-from tests.support.released import RELEASED, older_program
-from tests.support.trio import ENDLESS, Trio, eventually
 
 # The frame types that each level of program has brought. These programs are out there, so nothing can be
 # added to their rows. A new type of frame needs a row of its own, with a new level.
@@ -62,7 +63,7 @@ def test_program_that_was_released_reads_the_messages_of_its_level(
     tmp_path: Path, version: str
 ) -> None:
     """As the same values; and none of the others."""
-    directory = older_program(tmp_path, version).parent
+    directory = older_tree(tmp_path, version)
     # Entries of a kind that a program does not know are not proposed while it is a member.
     messages = [m for m in MESSAGES if "MARK" not in str(m) or not isinstance(m, AppendEntries)]
     frames = "\n".join(encode_message(CLUSTER, message).hex() for message in messages)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raft.core import RaftCore
 from raft.messages import AppendReply
 from raft.reads import Lease
-from tests.support.raft_servers import append, lead, server
+from tests.raft.support.raft_servers import append, lead, server
 
 TIMEOUT_S = 10.0
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 import raft
-from kvstore.manager.ports import free_ports
 from raft.errors import StateError
 from raft.sockets import AddressError
 from raft.state import StateFile
-from tests.support.cluster import eventually
-from tests.support.trio import QUICK
+from tests.raft.support.ports import free_ports
+from tests.raft.support.trio import QUICK
+from tests.raft.support.waits import eventually
 
 SHORT_LOG = raft.NodeConfig(0.2, 0.8, 1.2, log_bytes_max=8000)
 

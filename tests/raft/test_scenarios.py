@@ -27,7 +27,7 @@ from raft.errors import NoLeaderError, NotLeaderError
 from raft.membership import Membership, Snapshot
 from raft.messages import AppendEntries, Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.ready import RaftConfig, Ready, Role, SnapshotDue
-from tests.support.raft_servers import (
+from tests.raft.support.raft_servers import (
     CONFIG,
     SimDisk,
     SimState,

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from raft import listener as listening
+from tests.raft.support.trio import QUICK, Trio
 from tests.raft.test_links import (
     HELLO_A,
     A,
@@ -26,7 +27,6 @@ from tests.raft.test_links import (
     is_closed_by_peer,
     vote,
 )
-from tests.support.trio import QUICK, Trio
 
 
 @pytest.fixture

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.client.login import Login
 from raft import sockets
 from raft.libc import send_in_steps
 from raft.sockets import leaves_unread, listen
@@ -26,12 +25,9 @@ def test_listen_when_the_name_has_an_address_of_ipv6_only_then_takes_that(
         assert sock.getsockname()[0] == "::1"
 
 
-@pytest.mark.parametrize("connect", [Trust().connect, Login().connect], ids=["node", "client"])
-def test_connection_to_a_node_sends_small_messages_without_delay(
-    connect: Callable[[tuple[str, int], float], socket.socket],
-) -> None:
+def test_connection_to_a_node_sends_small_messages_without_delay() -> None:
     """Else each question between nodes takes 40 ms: it has several."""
-    with listen("127.0.0.1", 0) as there, connect(there.getsockname(), 5) as sock:
+    with listen("127.0.0.1", 0) as there, Trust().connect(there.getsockname(), 5) as sock:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 

@@ -7,7 +7,7 @@ import pytest
 from raft.callers import APPLY_LAG_MAX
 from raft.core import RaftCore
 from raft.status import failures_tolerated, outage
-from tests.support.raft_servers import acknowledge, append, elect, flush, lead, server
+from tests.raft.support.raft_servers import acknowledge, append, elect, flush, lead, server
 
 REFUSED = "Connection refused"
 

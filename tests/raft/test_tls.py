@@ -19,7 +19,7 @@ import pytest
 
 from raft.sockets import Receiver, has_ended, send_without_waiting
 from raft.tls import CertificateError, Certificates, TlsFiles, TlsSocket
-from tests.support.certificates import make_certificates
+from tests.raft.support.certificates import make_certificates
 
 TIMEOUT_S = 30.0
 

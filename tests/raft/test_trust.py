@@ -17,8 +17,8 @@ from raft.messages import FIRST_PROGRAM
 from raft.questions import ask
 from raft.tls import Certificates
 from raft.trust import StrangerError, Trust
+from tests.raft.support.certificates import make_certificates
 from tests.raft.test_links import CLUSTER, NODE_A, NODE_B, A, B, Peers, Recorder, wait_until
-from tests.support.certificates import make_certificates
 
 ONE, TWO = b"the first secret of all", b"another secret, which is newer"
 

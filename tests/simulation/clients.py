@@ -47,7 +47,7 @@ from tests.support.linearizability import (
     check_counter,
     check_register,
 )
-from tests.support.raft_servers import StoredRows
+from tests.support.stored_rows import StoredRows
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster

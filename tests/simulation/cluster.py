@@ -61,6 +61,7 @@ from raft.messages import (
 from raft.reads import Lease
 from raft.ready import EntriesOnDisk, RaftConfig, Ready, Role, SnapshotDue
 from raft.waiting import Pending
+from tests.raft.support.raft_servers import SimDisk, SimState, membership
 from tests.simulation.audit import Audits
 from tests.simulation.callers import SimCallers
 from tests.simulation.clients import Clients
@@ -74,16 +75,10 @@ from tests.simulation.pipelines import Pipelines
 from tests.simulation.programs import NEXT, program_of
 from tests.simulation.service import Desk, Service
 from tests.simulation.torn_writes import is_torn
+from tests.simulation.traces import describe
+from tests.simulation.transfers import Receiving, Sending
 from tests.simulation.world import CALM, World
-from tests.support.raft_servers import (
-    Receiving,
-    Sending,
-    SimDisk,
-    SimState,
-    StoredRows,
-    describe,
-    membership,
-)
+from tests.support.stored_rows import StoredRows, rows_of
 
 # The trace has what it would warn of.
 logging.getLogger("raft").addHandler(logging.NullHandler())
@@ -661,9 +656,9 @@ class SimCluster(World):
         if self.chance(self.weather.sync_error * 10):  # an error of sqlite, which is not fatal
             self._end_saving(server, saved=False)
             return
-        rows = server.disk.state.rows.with_slices(flush, slices)
+        rows = rows_of(server.disk.state).with_slices(flush, slices)
         self._end_saving(server, saved=True)
-        state = state._replace(rows=rows)
+        state = state._replace(content=rows)
         self.invariants.on_save(server, state)
         server.disk.save(state)
         self.counts["states saved"] += 1

@@ -27,11 +27,12 @@ from raft.entries import EntryKind, HardState
 from raft.founding import found_cluster
 from raft.membership import MemberId, Membership
 from raft.ready import Role
+from tests.raft.support.raft_servers import SimDisk, member
 from tests.simulation.cluster import SimCluster, SimServer
 from tests.simulation.invariants import Invariants
 from tests.simulation.ledger import Ledger
 from tests.simulation.world import CALM
-from tests.support.raft_servers import SimDisk, member
+from tests.support.stored_rows import rows_of
 
 STEPS = 8000
 # How long something may take in a calm, in the longest election timeouts. Clients get more time
@@ -173,8 +174,8 @@ class History(SimCluster):
         found_cluster(cast(ReplicationLog, disk), member(name), first)
         entries = disk.state.entries
         self.say(f"all is lost; {name} founds a cluster with a state at {len(entries)}")
-        self.clients.begin_anew(disk.state.rows)
-        self.ledger = Ledger(self, disk.state.rows, len(entries))
+        self.clients.begin_anew(rows_of(disk.state))
+        self.ledger = Ledger(self, rows_of(disk.state), len(entries))
         self.invariants = Invariants(self, [name], self.invariants, entries)
         self.disks = {name: disk}
         self.start_server(name)

@@ -50,7 +50,9 @@ from raft.messages import (
     VoteRequest,
 )
 from raft.ready import Role
-from tests.support.raft_servers import SimDisk, SimState, describe_entry
+from tests.raft.support.raft_servers import SimDisk, SimState
+from tests.simulation.traces import describe_entry
+from tests.support.stored_rows import rows_of
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster
@@ -90,7 +92,7 @@ class Watched:
         self.role = core.role
         self.commit_index = core.log.commit_index
         self.applied = list(disk.state.entries)  # every entry that has led to the store's state
-        self.store = disk.state.rows.load(disk.state.snapshot.index, program)
+        self.store = rows_of(disk.state).load(disk.state.snapshot.index, program)
         # The results of the next entry's commands, as many as are done: it may be applied in part.
         self.results: list[Result] = []
         # Before the command that is being applied: the revision, and the rows of all keys that it
@@ -522,8 +524,8 @@ class Invariants:
 
     def _check_rows(self, server: Watched, state: SimState) -> None:
         """The saved rows must be those of the store at that index."""
-        store = state.rows.load(state.snapshot.index)
-        self._compare_hash(server, state.snapshot.index, state.rows.state_hash)
+        store = rows_of(state).load(state.snapshot.index)
+        self._compare_hash(server, state.snapshot.index, rows_of(state).state_hash)
         self._compare_hash(server, state.snapshot.index, store.recompute_state_hash())
 
     def on_open(self, snapshot_id: int, state: SimState) -> None:
@@ -546,7 +548,7 @@ class Invariants:
         self._check_membership(server)
         if index > server.applied_index:
             server.applied = list(state.entries)
-            server.store = state.rows.load(index, type(server.store))
+            server.store = rows_of(state).load(index, type(server.store))
 
     # ---- Linearizable reads (thesis 6.4) -------------------------------------------------------
 

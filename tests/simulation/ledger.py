@@ -24,7 +24,7 @@ from kvstore.state.payload import decode_payload
 from raft.entries import Entry
 from raft.ready import Role
 from tests.simulation.world import TICK_MS
-from tests.support.raft_servers import StoredRows
+from tests.support.stored_rows import StoredRows
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer

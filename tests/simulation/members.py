@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from raft.entries import EntryKind
 from raft.errors import RaftError
 from raft.membership import VOTERS_MAX, Member, MemberId, Membership
+from tests.raft.support.raft_servers import SimDisk, member, put_member, remove_member
 from tests.simulation.world import CALM
-from tests.support.raft_servers import SimDisk, member, put_member, remove_member
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer

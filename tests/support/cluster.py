@@ -33,13 +33,13 @@ from kvstore.manager.nodes import Node
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
+from tests.raft.support.waits import PATIENCE_S as PATIENCE_S
+from tests.raft.support.waits import eventually as eventually
 
 T = TypeVar("T")
 # An object of the line language, as a test reads it.
 Answer = dict[str, Any]
 
-# How long a test waits before it fails. A test that passes never waits that long.
-PATIENCE_S: Final = 120.0
 ANSWER_S: Final = 30.0
 # A client leaves a node that is silent for a third of this.
 CLIENT_S: Final = 30.0
@@ -56,23 +56,6 @@ def _stands_still(pid: int) -> bool:
     except (FileNotFoundError, ProcessLookupError):
         return False  # a thread has just ended
     return all(stat.rpartition(")")[2].split()[0] == "T" for stat in stats)
-
-
-def eventually(
-    condition: Callable[[], T | None],
-    what: str,
-    within_s: float = PATIENCE_S,
-    explain: Callable[[], str] = str,
-) -> T:
-    """The first true value of ``condition``. If there is none in time, fails with ``what``."""
-    deadline = time.monotonic() + within_s
-    while True:
-        value = condition()
-        if value:
-            return value
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {within_s:g} s: {what}\n{explain()}")
-        time.sleep(0.01)
 
 
 # ---- Two languages, spoken by hand -------------------------------------------------------------

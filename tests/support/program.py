@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).resolve().parents[2]
+from tests.raft.support.root import ROOT as ROOT
+
 PACKAGES: Final = ("raft", "kvstore")
 RUN_TIMEOUT_S: Final = 600
 

@@ -7,17 +7,10 @@ The tests of the core use them, the scenarios, and the simulated cluster.
 
 from __future__ import annotations
 
-import ast
 import random
-import struct
-import zlib
-from collections.abc import Iterable, Mapping, Sequence
-from types import MappingProxyType
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, cast
 
-from kvstore.data.changes import KeyRow, SessionRow, Slice, Table
-from kvstore.state.payload import Write, decode_payload
-from kvstore.state.store import LEVEL_1, Agreement, Flush, KeyValueStore
 from raft.core import RaftCore
 from raft.disk_log import ReplicationLog
 from raft.entries import Entry, EntryKind, HardState
@@ -40,7 +33,6 @@ from raft.messages import (
     VoteRequest,
 )
 from raft.ready import RaftConfig, Role
-from tests.support.states import by_database, write_slice
 
 CONFIG = RaftConfig(heartbeat_ticks=3, election_ticks_min=10, election_ticks_max=20)
 
@@ -81,86 +73,15 @@ def runs_of(entries: Sequence[Entry]) -> list[tuple[int, int]]:
     return runs
 
 
-# ---- The disk, and states on their way from one to another --------------------------------------
-
-
-class StoredRows(NamedTuple):
-    """A store's rows as flushes have left them on a disk, and what tells that they are right."""
-
-    last_stamp_ms: int = 0
-    state_hash: int = 0
-    keys: Mapping[tuple[int, bytes], KeyRow] = MappingProxyType({})
-    sessions: Mapping[int, SessionRow] = MappingProxyType({})
-    agreement: Agreement = LEVEL_1
-    revision: int = 0
-
-    def with_slices(self, flush: Flush, slices: Iterable[Slice]) -> StoredRows:
-        """These rows after this flush."""
-        keys, sessions = dict(self.keys), dict(self.sessions)
-        for part in slices:
-            write_slice(part, keys if part.table == Table.KEY else sessions)
-        agreed = flush.agreement, flush.revision
-        return StoredRows(flush.last_stamp_ms, flush.state_hash, keys, sessions, *agreed)
-
-    def load(
-        self, applied_index: int, program: type[KeyValueStore] = KeyValueStore
-    ) -> KeyValueStore:
-        """The store with these rows, as this program has it."""
-        return program.load(
-            applied_index,
-            self.last_stamp_ms,
-            by_database(self.keys),
-            self.sessions.values(),
-            agreement=self.agreement,
-            revision=self.revision,
-        )
-
-    def encode(self) -> bytes:
-        """As the bytes that travel."""
-        keys, sessions = dict(self.keys), [*self.sessions.values()]
-        agreed = tuple(self.agreement), self.revision
-        return repr((self.last_stamp_ms, self.state_hash, keys, sessions, *agreed)).encode()
-
-    @classmethod
-    def decode(cls, data: bytes) -> StoredRows:
-        """The inverse of ``encode``."""
-        (last_stamp_ms, state_hash, keys, sessions, agreement, revision) = ast.literal_eval(
-            data.decode()
-        )
-        by_id = {row[0]: row for row in sessions}
-        agreed = Agreement(*agreement), revision
-        return cls(last_stamp_ms, state_hash, keys, by_id, *agreed)
-
-
-# CRC32 of what follows, three numbers, and the length of the membership.
-_STATE_HEADER = struct.Struct(">IQQQI")
+# ---- The disk ------------------------------------------------------------------------------------
 
 
 class SimState(NamedTuple):
-    """A state: its place in the log, a store's rows, and the entries that led to it."""
+    """A state: its place in the log, the entries that led to it, and its content."""
 
     snapshot: Snapshot
     entries: tuple[Entry, ...]  # all from the first on, so that none is lost or invented unseen
-    rows: StoredRows = StoredRows()
-
-    def encode(self) -> bytes:
-        """As the bytes that travel; the entries do not."""
-        index, term, membership, membership_index = self.snapshot
-        members = membership.encode()
-        head = _STATE_HEADER.pack(0, index, term, membership_index, len(members))[4:]
-        body = head + members + self.rows.encode()
-        return struct.pack(">I", zlib.crc32(body)) + body
-
-    @classmethod
-    def decode(cls, data: bytes, entries: tuple[Entry, ...]) -> SimState:
-        """The inverse of ``encode``. Raises ValueError for bytes that are not a whole state."""
-        crc, index, term, membership_index, length = _STATE_HEADER.unpack_from(data)
-        if zlib.crc32(data[4:]) != crc:
-            raise ValueError("not a whole state")
-        end = _STATE_HEADER.size + length
-        members = Membership.decode(data[_STATE_HEADER.size : end])
-        snapshot = Snapshot(index, term, members, membership_index)
-        return cls(snapshot, entries, StoredRows.decode(data[end:]))
+    content: object = None  # what the state machine has saved, if there is one
 
 
 class SimDisk:
@@ -317,48 +238,6 @@ class SimDisk:
         return [*self.state.entries[: self.base[0]], *self.entries]
 
 
-class Sending:
-    """A state on its way to one follower, as the leader's driver sees it."""
-
-    def __init__(self, snapshot_id: int, term: int, state: SimState, chunk_bytes: int) -> None:
-        self.snapshot_id = snapshot_id
-        self.term = term
-        self.index = state.snapshot.index
-        self.offset = 0
-        self._data = state.encode()
-        self._chunk_bytes = chunk_bytes
-
-    def chunk(self, sender: MemberId, to: MemberId) -> SnapshotChunk:
-        """The next piece that the follower lacks."""
-        end = self.offset + self._chunk_bytes
-        data = self._data[self.offset : end]
-        is_last = end >= len(self._data)
-        return SnapshotChunk(sender, to, self.term, self.snapshot_id, self.offset, data, is_last)
-
-
-class Receiving:
-    """A state on its way to this server, as its driver sees it."""
-
-    def __init__(self) -> None:
-        self._snapshot_id = 0
-        self._data = b""
-
-    def take(
-        self, chunk: SnapshotChunk, entries: tuple[Entry, ...]
-    ) -> tuple[int, SnapshotOutcome] | SimState:
-        """The answer to a chunk, or the state if this completes it; ``entries`` have led to it."""
-        if chunk.offset == 0 and chunk.snapshot_id != self._snapshot_id:
-            self._snapshot_id, self._data = chunk.snapshot_id, b""
-        if chunk.snapshot_id != self._snapshot_id:
-            return 0, SnapshotOutcome.REFUSED
-        if chunk.offset == len(self._data):
-            self._data += chunk.data
-            if chunk.is_last:
-                data, self._data, self._snapshot_id = self._data, b"", 0
-                return SimState.decode(data, entries)
-        return len(self._data), SnapshotOutcome.MORE
-
-
 # ---- Servers -----------------------------------------------------------------------------------
 
 
@@ -475,22 +354,12 @@ def terms(core: RaftCore) -> list[int]:
     return [core.log.term_at(i) for i in range(core.log.first_index, core.log.last_index + 1)]
 
 
-def describe_command(data: bytes) -> str:
-    """The words of a payload, with its serial if it has one. Other bytes stay as they are."""
-    try:
-        _, writes = decode_payload(data)
-    except ValueError:
-        return data.decode(errors="replace")
-    return "+".join(map(_describe_write, writes))
+def as_text(command: bytes) -> str:
+    """A command whose bytes can be read as they are."""
+    return command.decode(errors="replace")
 
 
-def _describe_write(write: Write) -> str:
-    envelope, argv = write
-    text = "_".join(word.decode(errors="replace") for word in argv)
-    return f"{text}@{envelope.once[0]}#{envelope.once[1]}" if envelope.once else text
-
-
-def describe_entry(entry: Entry) -> str:
+def describe_entry(entry: Entry, describe_command: Callable[[bytes], str] = as_text) -> str:
     """An entry as index.term and what it carries."""
     if entry.kind is EntryKind.COMMAND:
         carried = describe_command(entry.data)
@@ -504,12 +373,13 @@ def describe_entry(entry: Entry) -> str:
     return f"{entry.index}.{entry.term}={carried}"
 
 
-def describe(message: Message) -> str:
+def describe(message: Message, describe_command: Callable[[bytes], str] = as_text) -> str:
     """A message as one line of a trace."""
     head = f"{message.sender}->{message.to} term {message.term}"
     match message:
         case AppendEntries():
-            entries = " ".join(map(describe_entry, message.entries)) or "nothing"
+            described = (describe_entry(entry, describe_command) for entry in message.entries)
+            entries = " ".join(described) or "nothing"
             place = f"after {message.prev_index}.{message.prev_term}"
             commit = f"commit {message.commit_index}"
             heartbeat = f", round {message.round}" if message.round else ""
@@ -542,10 +412,10 @@ def describe(message: Message) -> str:
         case ClockReport():
             return f"{head}: it is {message.cluster_ms}"
         case _:
-            return f"{head}: {_describe_other(message)}"
+            return f"{head}: {_describe_other(message, describe_command)}"
 
 
-def _describe_other(message: Message) -> str:
+def _describe_other(message: Message, describe_command: Callable[[bytes], str]) -> str:
     """A message that the core does not use."""
     match message:
         case Proposal(number=0):

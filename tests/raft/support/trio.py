@@ -2,24 +2,19 @@
 
 A node dies by ``stop`` (its ports refuse, which is evidence) and is cut off by a ``Network`` that
 swallows its messages (its links stay up and silent, which is none).
+
+``Trio`` and ``Server`` replicate the keys of ``keys.py``. For another state machine, derive from
+``BaseTrio`` and ``BaseServer``.
 """
 
 from __future__ import annotations
 
-import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Generic, Self, TypeVar
 
-from kvstore.manager.ports import free_ports
-from kvstore.protocol.replies import Reply
-from kvstore.settings.config import PEER_PORT_OFFSET
-from kvstore.state.payload import encode_payload
-from kvstore.state.state_file import StateDb
-from kvstore.state.state_machine import StoreMachine
-from kvstore.state.store import Result
 from raft.config import NodeConfig
 from raft.disk_log import ReplicationLog
 from raft.driver import Driver
@@ -27,46 +22,23 @@ from raft.entries import Entry, EntryKind, HardState
 from raft.errors import RaftError
 from raft.inbox import Inbox
 from raft.listener import PeerHandler, PeerListener
+from raft.machine import StateMachine
 from raft.membership import Identity, Member, MemberId, Membership, new_id
 from raft.messages import Message
 from raft.node import RaftNode
 from raft.status import NodeStatus
-from raft.waiting import Pending
-from tests.support.cluster import PATIENCE_S as PATIENCE_S
-from tests.support.cluster import eventually as eventually
-from tests.support.states import read_one
+from tests.raft.support.keys import KeysMachine, command
+from tests.raft.support.ports import free_ports
+from tests.raft.support.waits import PATIENCE_S, eventually
 
-T = TypeVar("T")
+S = TypeVar("S", bound="BaseServer")
+T = TypeVar("T", bound="BaseTrio[Any]")
 
 # Three missed heartbeats and more, so that a busy machine causes no election by itself.
 QUICK = NodeConfig(0.2, 0.8, 1.2)
 # No timeout passes while a test waits: only evidence of death causes an election.
 ENDLESS = NodeConfig(0.2, 600.0, 900.0)
-PORTS = 20  # more than the tests of one trio place
-
-
-def in_thread(call: Callable[[], T]) -> Future[T]:
-    """Call it on a thread of its own."""
-    with_result: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            with_result.set_result(call())
-        except RaftError as error:
-            with_result.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return with_result
-
-
-def command(*argv: str, now_ms: int = 1) -> bytes:
-    """The payload of a command's log entry."""
-    return encode_payload(now_ms, [word.encode() for word in argv])
-
-
-def replies(done: Pending) -> list[Reply]:
-    """The store's replies to these writes."""
-    return [reply for results in done.results for reply, _ in results]
+PORTS = 40  # two for each member, and more members than the tests of one trio place
 
 
 class Network:
@@ -100,7 +72,7 @@ class Valve:
 class ValveListener(PeerListener):
     """A listener whose node hears only what the network lets through."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: BaseServer) -> None:
         super().__init__(
             "127.0.0.1",
             server.member.peer_port,
@@ -115,24 +87,10 @@ class ValveListener(PeerListener):
         super().start(Valve(handler, self._network))
 
 
-class SuspectMachine(StoreMachine):
-    """Once ``is_wrong``, it no longer does what the log says, as if its memory were broken."""
+class BaseServer(ABC):
+    """One node with its parts, around some state machine."""
 
-    is_wrong = False
-    failure: Exception | None = None
-
-    def apply(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
-        if self.failure is not None:
-            raise self.failure
-        if self.is_wrong:
-            entries = [entry._replace(data=command("SET", "k", "wrong")) for entry in entries]
-        return super().apply(entries)
-
-
-class Server:
-    """One node with its parts; what ``kv_store_server.Server`` wires, without the clients."""
-
-    def __init__(self, trio: Trio, member: Member, config: NodeConfig) -> None:
+    def __init__(self, trio: BaseTrio[Any], member: Member, config: NodeConfig) -> None:
         self.member = member
         self.trio = trio
         self.config = config
@@ -141,13 +99,15 @@ class Server:
         self.upkeep: list[bytes] = []
         self.is_up = False
 
+    @abstractmethod
+    def load_machine(self, directory: Path) -> StateMachine:
+        """The state machine, as it was saved there."""
+
     def start(self) -> RaftNode:
         """Start it, from its disk if it ran before."""
         self.boot_id = new_id()
         directory = self.trio.directory / self.member.node_id
         self.disk = ReplicationLog(directory)
-        self.state = StateDb(directory)
-        self.machine = SuspectMachine(self.state)
         identity = Identity(self.trio.cluster_id, self.member.member_id, self.member.node_id)
         if self.disk.identity is None:
             self.disk.save_identity(identity)
@@ -155,7 +115,7 @@ class Server:
             self.config,
             identity,
             self.disk,
-            self.machine,
+            self.load_machine(directory),
             ValveListener(self),
             address=(self.member.host, self.member.peer_port),
             boot_id=self.boot_id,
@@ -172,7 +132,6 @@ class Server:
         if self.is_up:
             self.is_up = False
             self.node.stop()
-            self.state.close()
             self.disk.close()
 
     def _on_step_down(self) -> None:
@@ -194,38 +153,16 @@ class Server:
     def status(self) -> NodeStatus:
         return self.node.status()
 
-    @property
-    def state_hash(self) -> int:
-        """The index up to which it has applied the log."""
-        with self.machine.lock:
-            return self.machine.store.state_hash
 
-    def set(self, key: str, value: str) -> int:
-        """Write through this node; the index."""
-        done = self.node.propose([command("SET", key, value)])
-        assert replies(done) == ["OK"]
-        return done.last
-
-    def get(self, key: str) -> Reply:
-        """Read through this node."""
-        self.node.read_barrier()
-        return self.holds(key)
-
-    def holds(self, key: str) -> Reply:
-        """The content of its store, as it stands."""
-        with self.machine.lock:
-            return read_one(self.machine.store, [b"GET", key.encode()], 1)
-
-
-class Trio:
+class BaseTrio(Generic[S]):
     """Voters in one process, with a cluster of their own."""
+
+    server_type: type[S]
 
     def __init__(self, directory: Path, config: NodeConfig, count: int = 3) -> None:
         self.directory = directory
         self.network = Network()
         self.cluster_id = new_id()
-        # Not of those that the system gives to outgoing connections: until a node listens, it is
-        # free.
         self._ports = iter(free_ports(PORTS))
         members = [self.place(f"n{number}", voter=True) for number in range(1, count + 1)]
         founding = Entry(1, 1, EntryKind.MEMBERSHIP, Membership(tuple(members)).encode())
@@ -234,21 +171,21 @@ class Trio:
             disk.save_identity(Identity(self.cluster_id, member.member_id, member.node_id))
             disk.append(HardState(1, None), [founding])
             disk.close()
-        self.servers = [Server(self, member, config) for member in members]
+        self.servers = [self.server_type(self, member, config) for member in members]
 
     def place(self, node_id: str, *, voter: bool = False) -> Member:
         """A member on ports of its own."""
-        port = next(self._ports)
-        return Member(new_id(), node_id, "127.0.0.1", port, port + PEER_PORT_OFFSET, voter)
+        port, peer_port = next(self._ports), next(self._ports)
+        return Member(new_id(), node_id, "127.0.0.1", port, peer_port, voter)
 
-    def move(self, server: Server) -> Server:
+    def move(self, server: S) -> S:
         """Stop it; it will start at another address."""
         server.stop()
         place = self.place("elsewhere")
         server.member = server.member._replace(port=place.port, peer_port=place.peer_port)
         return server
 
-    def start(self) -> Trio:
+    def start(self) -> Self:
         for server in self.servers:
             server.start()
         return self
@@ -257,7 +194,7 @@ class Trio:
         for server in self.servers:
             server.stop()
 
-    def elect(self, server: Server) -> Server:
+    def elect(self, server: S) -> S:
         """Have it lead: whoever was elected first hands over to it."""
 
         def leads() -> bool:
@@ -270,13 +207,13 @@ class Trio:
         eventually(leads, f"{server.member.node_id} leads")
         return self.leader()
 
-    def leader(self, among: Sequence[Server] = (), within_s: float = PATIENCE_S) -> Server:
+    def leader(self, among: Sequence[S] = (), within_s: float = PATIENCE_S) -> S:
         """The one that leads, has committed in its term, and is followed by all that run.
 
         Without the last a candidate of the start, in a later term already, could yet depose it.
         """
 
-        def leads() -> Server | None:
+        def leads() -> S | None:
             running = [server for server in among or self.servers if server.is_up]
             for server in running:
                 if server.node.is_leader:
@@ -291,17 +228,17 @@ class Trio:
 
         return eventually(leads, "one leads", within_s)
 
-    def others(self, server: Server) -> list[Server]:
+    def others(self, server: S) -> list[S]:
         return [other for other in self.servers if other is not server]
 
-    def isolate(self, server: Server) -> None:
+    def isolate(self, server: S) -> None:
         """Cut it off, silently."""
         self.network.cut_off.add(server.member.member_id)
 
     def heal(self) -> None:
         self.network.cut_off.clear()
 
-    def await_applied(self, index: int, servers: Sequence[Server] = ()) -> None:
+    def await_applied(self, index: int, servers: Sequence[S] = ()) -> None:
         """Wait until these (default: all that run) have applied ``index``."""
         for server in servers or self.servers:
             if server.is_up:
@@ -310,3 +247,61 @@ class Trio:
                     f"{server.member.node_id} has applied {index}",
                 )
                 assert server.status.applied_index >= index, server.fatal
+
+
+class Server(BaseServer):
+    """A node that holds keys."""
+
+    def load_machine(self, directory: Path) -> KeysMachine:
+        self.machine = KeysMachine(directory)
+        return self.machine
+
+    def set(self, key: str, value: str) -> int:
+        """Write through this node; the index."""
+        done = self.node.propose([command("SET", key, value)])
+        assert list(done.results) == ["OK"]
+        return done.last
+
+    def get(self, key: str) -> bytes | None:
+        """Read through this node."""
+        self.node.read_barrier()
+        return self.holds(key)
+
+    def holds(self, key: str) -> bytes | None:
+        """The value in its state, as it stands."""
+        return self.machine.get(key)
+
+
+class Trio(BaseTrio[Server]):
+    """Voters that hold keys."""
+
+    server_type = Server
+
+
+@contextmanager
+def making(trio_type: type[T], directory: Path) -> Iterator[Callable[..., T]]:
+    """Makes running clusters. In the end they are stopped, and no thread may have died.
+
+    The first node leads. If ``elected`` is False, it is cut off instead, so that the others elect
+    nobody before their timeout.
+    """
+    made: list[T] = []
+
+    def make(config: NodeConfig = QUICK, count: int = 3, *, elected: bool = True) -> T:
+        trio = trio_type(directory, config, count)
+        made.append(trio)
+        if not elected:
+            trio.isolate(trio.servers[0])
+        trio.start()
+        if elected:
+            trio.elect(trio.servers[0])
+        return trio
+
+    try:
+        yield make
+    finally:
+        for trio in made:
+            trio.stop()
+    for trio in made:
+        for server in trio.servers:
+            assert not server.fatal, server.fatal

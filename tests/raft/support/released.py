@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import subprocess
 import tarfile
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from kvstore.manager.manager import SERVER_SCRIPT
+from tests.raft.support.root import ROOT
 
 
 class Release(NamedTuple):
@@ -27,11 +28,13 @@ RELEASED: Final = {
 }
 
 
-def older_program(directory: Path, version: str) -> Path:
-    """The server of an older version, unpacked there."""
+def older_tree(directory: Path, version: str) -> Path:
+    """The files of an older version, unpacked there. Skips the test without the git history."""
+    if shutil.which("git") is None:
+        pytest.skip("git is not installed")
     packed = subprocess.run(
         ["git", "archive", RELEASED[version].commit],
-        cwd=SERVER_SCRIPT.parent,
+        cwd=ROOT,
         capture_output=True,
         check=False,
     )
@@ -39,4 +42,4 @@ def older_program(directory: Path, version: str) -> Path:
         pytest.skip(f"not a full clone: version {version} is not here")
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
         files.extractall(directory, filter="data")
-    return directory / SERVER_SCRIPT.name
+    return directory

@@ -1,0 +1,283 @@
+"""The store on whole nodes in one process: its levels, its long entries, its hash, and MEMBER."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+import kvstore.state.store
+import raft.applier
+import raft.node
+import raft.questions
+from kvstore.errors import BadRequestError
+from kvstore.errors import BusyError as NotNowError
+from kvstore.protocol.replies import Reply
+from kvstore.service.cluster_commands import change_members
+from kvstore.state.payload import encode_words
+from kvstore.state.store import Result
+from kvstore.version import PROGRAM
+from raft.errors import (
+    BusyError,
+    NotLeaderError,
+    OutcomeUnknownError,
+)
+from raft.machine import APPLY_S_MAX
+from raft.membership import Member, new_id
+from raft.messages import FIRST_PROGRAM
+from raft.node import RaftNode
+from tests.raft.support.trio import ENDLESS, QUICK, making
+from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
+from tests.support.states import read_one
+from tests.support.store_trio import StoreTrio, command
+
+pytestmark = [pytest.mark.slow, pytest.mark.proof]
+
+
+@pytest.fixture
+def make_trio(tmp_path: Path) -> Iterator[Callable[..., StoreTrio]]:
+    """Makes clusters in this process, whose first node leads."""
+    with making(StoreTrio, tmp_path) as make:
+        yield make
+
+
+@pytest.fixture(scope="module")
+def shared_trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTrio]:
+    """One cluster for all tests of a module that leave it as they found it."""
+    with making(StoreTrio, tmp_path_factory.mktemp("trio")) as make:
+        yield make(ENDLESS)
+
+
+# ---- Entries and states ------------------------------------------------------------------------
+
+
+def test_write_when_the_store_does_not_know_its_command_then_it_names_it_and_applies_no_more(
+    make_trio: Callable[..., StoreTrio],
+) -> None:
+    """They are committed but never applied here, so waiting for them would not help."""
+    leader = make_trio(QUICK).leader()
+
+    with pytest.raises(OutcomeUnknownError, match="start the version"):
+        leader.node.propose([command("NEWCOMMAND", "k", "v"), command("SET", "k", "v")])
+
+    assert not leader.node.is_leader
+    assert "NEWCOMMAND" in leader.status.trouble
+    assert leader.holds("k") is None
+
+
+def test_restart_with_a_program_that_knows_less_than_the_state_then_it_says_so_and_does_not_lead(
+    make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log may no longer have the entry that raised the level, but the state tells it too."""
+    trio = make_trio(count=1)
+    trio.leader().node.propose([command("LEVEL", str(PROGRAM.level), PROGRAM.version)])
+    trio.stop()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(kvstore.state.store, "PROGRAM", FIRST_PROGRAM)
+        trio.start()
+        (server,) = trio.servers
+        trouble, may_lead = server.status.trouble, server.driver.core.may_campaign
+        trio.stop()
+
+    assert f"start version {PROGRAM.version}" in trouble
+    assert not may_lead
+    trio.start()
+    assert trio.leader().status.trouble == ""
+
+
+def test_entry_when_it_takes_longer_than_an_election_then_its_leader_stays_and_readers_come_between(
+    make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One entry may hold many commands, and each of them may be slow."""
+    trio = make_trio()
+    leader = trio.leader()
+    leader.set("n", "0")
+    machine, term, count = leader.machine, leader.status.term, 40
+    begin = machine.store.begin
+
+    def slow(index: int, data: bytes) -> Iterator[Result]:
+        for result in begin(index, data):
+            time.sleep(APPLY_S_MAX)
+            yield result
+
+    def length() -> Reply:
+        with machine.lock:
+            return read_one(machine.store, [b"STRLEN", b"n"], 1)
+
+    monkeypatch.setattr(machine.store, "begin", slow)
+    entry = encode_words(1, [[b"APPEND", b"n", b"x"]] * count)
+    in_thread(lambda: leader.node.propose([entry]))  # may be given up, and is done all the same
+
+    eventually(lambda: length() in range(2, count), "a reader comes between two commands")
+    eventually(lambda: length() == count + 1, "all of them are applied")
+    assert leader.status.term == term
+    assert leader.node.is_leader
+
+
+def test_audit_when_a_secondarys_store_differs_then_its_hash_shows_it(
+    make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Promise G6. ``tests/raft/test_node.py`` has what the nodes do then."""
+    trio = make_trio()
+    leader = trio.leader()
+    wrong = trio.others(leader)[0]
+    apply, data = wrong.machine.apply, command("SET", "k", "wrong")
+    monkeypatch.setattr(
+        wrong.machine, "apply", lambda entries: apply([e._replace(data=data) for e in entries])
+    )
+
+    leader.set("k", "right")
+
+    eventually(lambda: "state differs" in wrong.status.trouble, "the difference is found")
+    wrong.stop()
+    wrong.start()
+    trio.await_applied(leader.status.last_index)
+    assert wrong.holds("k") == b"right"
+    assert not wrong.status.trouble
+
+
+# ---- Members -----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def believed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Newcomers are let in without being dialled back: they are not there, or not yet."""
+    monkeypatch.setattr(RaftNode, "who_listens", lambda node, there: None)
+
+
+def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:
+    """The messages of a new node."""
+    words = (member.node_id, member.member_id, member.host, member.port, member.peer_port)
+    return [b"MEMBER", b"JOIN", *(str(word).encode() for word in words), boot_id.encode()]
+
+
+@pytest.mark.usefixtures("believed")
+def test_add_member_when_name_or_address_is_anothers_then_it_is_refused(
+    shared_trio: StoreTrio,
+) -> None:
+    """A new member under an old name has lost what the old one had voted and acknowledged (T12).
+
+    While that one lives, there is nothing to take the place of. A second process under one member's
+    id is that of a data directory that was copied.
+    """
+    leader = shared_trio.leader()
+    taken = shared_trio.servers[0].member
+    namesake = shared_trio.place(taken.node_id)
+    neighbour = shared_trio.place("other")._replace(host=taken.host, port=taken.port)
+    original = shared_trio.others(leader)[0].member
+    copy = original._replace(port=namesake.port, peer_port=namesake.peer_port)
+
+    with pytest.raises(BadRequestError, match=f"name {taken.node_id} is taken"):
+        change_members(leader.node, joining(namesake))
+    with pytest.raises(BadRequestError, match="is taken by"):
+        change_members(leader.node, joining(neighbour))
+    with pytest.raises(BadRequestError, match="already running"):
+        change_members(leader.node, joining(copy, new_id()))
+    with pytest.raises(NotLeaderError):
+        change_members(shared_trio.others(leader)[0].node, joining(shared_trio.place("late")))
+    assert len(leader.status.members) == 3
+
+
+@pytest.mark.parametrize(
+    ("place", "word"),
+    [
+        (2, b"../n9"),
+        (3, b"0123"),
+        (4, b"127.0.0..4"),
+        (4, b"a" * 64),
+        (4, b"fe80::1::2"),
+        (5, b"80000"),
+        (6, b"0"),
+        (6, b"x"),
+    ],
+)
+def test_add_member_when_nobody_could_dial_it_then_it_is_refused(
+    shared_trio: StoreTrio, place: int, word: bytes
+) -> None:
+    """Every node dials the addresses in the log, for ever. So they are checked before (promise G8)."""
+    leader = shared_trio.leader()
+    argv = joining(shared_trio.place("n9"))
+    argv[place] = word
+
+    with pytest.raises(BadRequestError):
+        change_members(leader.node, argv)
+
+    assert len(leader.status.members) == 3
+
+
+def test_add_member_when_it_is_not_found_where_it_says_then_it_is_told_so(
+    shared_trio: StoreTrio,
+) -> None:
+    """It could never hear of a primary. Not for good: a firewall may be opened meanwhile."""
+    leader = shared_trio.leader()
+    newcomer = shared_trio.place("n9")
+    secondary = shared_trio.others(leader)[0].member
+
+    with pytest.raises(NotNowError, match=r"n9 can't be reached .* \(Connection refused\)"):
+        change_members(leader.node, joining(newcomer))
+    with pytest.raises(NotNowError, match=r"n9 can't be reached .* \(another node answers\)"):
+        change_members(leader.node, joining(newcomer._replace(peer_port=secondary.peer_port)))
+
+    assert len(leader.status.members) == 3
+
+
+def test_add_member_when_it_is_of_program_0_1_0_then_it_is_let_in_if_all_work_at_its_level(
+    make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While that one joins, the system accepts connections for it, and nobody answers.
+
+    At a higher level it would end at the first entry, and as a voter take the majority with it.
+    """
+    monkeypatch.setattr(raft.questions, "ASK_TIMEOUT_S", 0.1)
+    trio = make_trio(count=1)
+    newcomer = trio.place("n9")
+    leader = trio.leader()
+    with socket.create_server(("127.0.0.1", newcomer.peer_port)):
+        with monkeypatch.context() as patch:
+            store = leader.machine.store
+            patch.setattr(store, "agreement", store.agreement._replace(level=2))
+            with pytest.raises(NotNowError, match="agreed on level 2: start a newer program"):
+                change_members(leader.node, joining(newcomer))
+        change_members(leader.node, joining(newcomer))
+
+    assert len(leader.status.members) == 2
+
+
+@pytest.mark.usefixtures("believed")
+def test_add_member_when_its_change_is_not_committed_then_it_is_not_said_to_be_in(
+    make_trio: Callable[..., StoreTrio],
+) -> None:
+    """It may yet be taken back, and the newcomer would wait for a cluster that knows nothing."""
+    trio = make_trio()
+    leader = trio.leader()
+    newcomer = joining(trio.place("n9"))
+    for other in trio.others(leader):
+        trio.isolate(other)
+    first = in_thread(lambda: change_members(leader.node, newcomer))
+    eventually(lambda: len(leader.status.members) == 4, "it is proposed")
+
+    with pytest.raises(BusyError, match="under way"):
+        change_members(leader.node, newcomer)
+
+    assert isinstance(first.exception(timeout=PATIENCE_S), OutcomeUnknownError)
+
+
+def test_member_when_it_comes_back_at_another_address_then_all_follow_it_there(
+    make_trio: Callable[..., StoreTrio],
+) -> None:
+    """It says where it is when it dials; its peers must not go on dialling where it was."""
+    trio = make_trio()
+    leader = trio.leader()
+    moved = trio.move(trio.others(leader)[0])
+    index = leader.set("k", "v")
+
+    moved.start()
+
+    trio.await_applied(index)
+    change_members(leader.node, joining(moved.member, moved.boot_id))
+    trio.await_applied(leader.set("k", "w"))
+    assert all(member.link in ("up", "") for member in leader.status.members)

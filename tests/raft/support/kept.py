@@ -1,0 +1,79 @@
+"""A keeper of the state by itself, with a node that only takes notes."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import NoReturn
+
+from raft.disk_log import ReplicationLog
+from raft.machine import StateMachine
+from raft.membership import Identity, MemberId, Snapshot
+from raft.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
+from raft.snapshots import StateKeeper
+
+
+def no_room(*_: object) -> NoReturn:
+    raise OSError(errno.ENOSPC, "no room")
+
+
+class FakeHost:
+    """A node that notes what it is to send."""
+
+    is_suspect = False
+
+    def __init__(self) -> None:
+        self.posted: list[Message] = []
+        self.dropped: list[int] = []
+        self.ended: list[tuple[MemberId, int | None]] = []
+        self.while_installing: Callable[[], None] = lambda: None
+        self.answers: list[SnapshotOutcome] = []
+
+    applied_index = 0
+
+    def begin_save(self) -> tuple[int, Callable[[], None]]:
+        raise AssertionError("nothing was applied")
+
+    def drop_log(self, index: int) -> None:
+        self.dropped.append(index)
+
+    def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
+        self.ended.append((member_id, index))
+
+    def post(self, message: Message) -> None:
+        self.posted.append(message)
+
+    def answer_chunk(
+        self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
+    ) -> None:
+        self.answers.append(outcome)
+
+    def install(self, snapshot: Snapshot, replace_state: Callable[[], None]) -> bool:
+        self.while_installing()
+        return True
+
+
+class Kept:
+    """A keeper of this machine, with a log of its own."""
+
+    def __init__(self, directory: Path, machine: StateMachine) -> None:
+        self.disk = ReplicationLog(directory)
+        self.disk.save_identity(Identity("c", "me", "node1"))
+        self.host = FakeHost()
+        self.machine = machine
+        self.keeper = StateKeeper("me", self.disk, self.machine, self.host, 1 << 20)
+
+    def snapshot(self) -> bytes:
+        """The state as it travels."""
+        with closing(self.machine.open_snapshot()) as reader:
+            return reader.read(0, reader.size_bytes)
+
+    def let_follower_install(self) -> None:
+        """Send the state to a follower, which installs it."""
+        self.keeper._begin_sending("follower")
+        (chunk,) = self.host.posted
+        assert isinstance(chunk, SnapshotChunk)
+        installed = SnapshotOutcome.INSTALLED
+        self.keeper.on_reply(SnapshotReply("follower", "me", 1, chunk.snapshot_id, 0, installed))

@@ -1,0 +1,8 @@
+"""The folder that holds ``raft/`` and ``tests/``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).resolve().parents[3]

@@ -1,0 +1,47 @@
+"""How tests wait: for a condition, with a deadline that only a fault can reach."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Final, TypeVar
+
+from raft.errors import RaftError
+
+T = TypeVar("T")
+
+# How long a test waits before it fails. A test that passes never waits that long.
+PATIENCE_S: Final = 120.0
+
+
+def eventually(
+    condition: Callable[[], T | None],
+    what: str,
+    within_s: float = PATIENCE_S,
+    explain: Callable[[], str] = str,
+) -> T:
+    """The first true value of ``condition``. If there is none in time, fails with ``what``."""
+    deadline = time.monotonic() + within_s
+    while True:
+        value = condition()
+        if value:
+            return value
+        if time.monotonic() > deadline:
+            raise AssertionError(f"not within {within_s:g} s: {what}\n{explain()}")
+        time.sleep(0.01)
+
+
+def in_thread(call: Callable[[], T]) -> Future[T]:
+    """Call it on a thread of its own."""
+    with_result: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            with_result.set_result(call())
+        except RaftError as error:
+            with_result.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return with_result

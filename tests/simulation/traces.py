@@ -1,0 +1,27 @@
+"""Entries and messages as lines of a trace, with the store's commands in words."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from kvstore.state.payload import Write, decode_payload
+from tests.raft.support import raft_servers
+
+
+def describe_command(data: bytes) -> str:
+    """The words of a payload, with its serial if it has one. Other bytes stay as they are."""
+    try:
+        _, writes = decode_payload(data)
+    except ValueError:
+        return raft_servers.as_text(data)
+    return "+".join(map(_describe_write, writes))
+
+
+def _describe_write(write: Write) -> str:
+    envelope, argv = write
+    text = "_".join(word.decode(errors="replace") for word in argv)
+    return f"{text}@{envelope.once[0]}#{envelope.once[1]}" if envelope.once else text
+
+
+describe = partial(raft_servers.describe, describe_command=describe_command)
+describe_entry = partial(raft_servers.describe_entry, describe_command=describe_command)

@@ -1,0 +1,48 @@
+"""Nodes in one process, as in ``tests/raft/support/trio.py``, with the store as their state machine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvstore.protocol.replies import Reply
+from kvstore.state.payload import encode_payload
+from kvstore.state.state_file import StateDb
+from kvstore.state.state_machine import StoreMachine
+from tests.raft.support.trio import BaseServer, BaseTrio
+from tests.support.states import read_one
+
+
+def command(*argv: str) -> bytes:
+    """The payload of a command's log entry."""
+    return encode_payload(1, [word.encode() for word in argv])
+
+
+class StoreServer(BaseServer):
+    """What ``kv_store_server.Server`` wires, without the clients."""
+
+    def load_machine(self, directory: Path) -> StoreMachine:
+        self.state = StateDb(directory)
+        self.machine = StoreMachine(self.state)
+        return self.machine
+
+    def stop(self) -> None:
+        if self.is_up:
+            super().stop()
+            self.state.close()
+
+    def set(self, key: str, value: str) -> int:
+        """Write through this node; the index."""
+        done = self.node.propose([command("SET", key, value)])
+        assert [reply for results in done.results for reply, _ in results] == ["OK"]
+        return done.last
+
+    def holds(self, key: str) -> Reply:
+        """The content of its store, as it stands."""
+        with self.machine.lock:
+            return read_one(self.machine.store, [b"GET", key.encode()], 1)
+
+
+class StoreTrio(BaseTrio[StoreServer]):
+    """Voters that hold a store."""
+
+    server_type = StoreServer

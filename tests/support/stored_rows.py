@@ -1,0 +1,69 @@
+"""A store's rows on a simulated disk."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import NamedTuple
+
+from kvstore.data.changes import KeyRow, SessionRow, Slice, Table
+from kvstore.state.store import LEVEL_1, Agreement, Flush, KeyValueStore
+from tests.raft.support.raft_servers import SimState
+from tests.support.states import by_database, write_slice
+
+
+class StoredRows(NamedTuple):
+    """A store's rows as flushes have left them on a disk, and what tells that they are right."""
+
+    last_stamp_ms: int = 0
+    state_hash: int = 0
+    keys: Mapping[tuple[int, bytes], KeyRow] = MappingProxyType({})
+    sessions: Mapping[int, SessionRow] = MappingProxyType({})
+    agreement: Agreement = LEVEL_1
+    revision: int = 0
+
+    def with_slices(self, flush: Flush, slices: Iterable[Slice]) -> StoredRows:
+        """These rows after this flush."""
+        keys, sessions = dict(self.keys), dict(self.sessions)
+        for part in slices:
+            write_slice(part, keys if part.table == Table.KEY else sessions)
+        agreed = flush.agreement, flush.revision
+        return StoredRows(flush.last_stamp_ms, flush.state_hash, keys, sessions, *agreed)
+
+    def load(
+        self, applied_index: int, program: type[KeyValueStore] = KeyValueStore
+    ) -> KeyValueStore:
+        """The store with these rows, as this program has it."""
+        return program.load(
+            applied_index,
+            self.last_stamp_ms,
+            by_database(self.keys),
+            self.sessions.values(),
+            agreement=self.agreement,
+            revision=self.revision,
+        )
+
+    def encode(self) -> bytes:
+        """As the bytes that travel."""
+        keys, sessions = dict(self.keys), [*self.sessions.values()]
+        agreed = tuple(self.agreement), self.revision
+        return repr((self.last_stamp_ms, self.state_hash, keys, sessions, *agreed)).encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> StoredRows:
+        """The inverse of ``encode``."""
+        (last_stamp_ms, state_hash, keys, sessions, agreement, revision) = ast.literal_eval(
+            data.decode()
+        )
+        by_id = {row[0]: row for row in sessions}
+        agreed = Agreement(*agreement), revision
+        return cls(last_stamp_ms, state_hash, keys, by_id, *agreed)
+
+
+def rows_of(state: SimState) -> StoredRows:
+    """The rows of a simulated state. There are none before the first save."""
+    if state.content is None:
+        return StoredRows()
+    assert isinstance(state.content, StoredRows)
+    return state.content
