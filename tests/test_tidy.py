@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import re
+import sys
 from collections.abc import Sequence
 from functools import cache
 from graphlib import TopologicalSorter
@@ -174,6 +175,25 @@ def test_tools_import_nothing_that_runs_in_a_node() -> None:
         if _is_in(name, ["kvstore"]) and not _is_in(name, (*TOOLS, *SHARED))
     ]
     assert not inside
+
+
+def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None:
+    """A copy of ``raft/`` and ``tests/raft/`` runs by itself: see ``tests/test_raft_alone.py``."""
+    allowed = ("raft", "tests.raft", "pytest", "hypothesis", "trustme", *sys.stdlib_module_names)
+    allowed += ("raft_frames",)  # in the text of a program that runs beside version 0.1.0
+    files = sorted(ROOT.glob("tests/raft/**/*.py"))
+    # Not by syntax trees, which take too long for a test that always runs.
+    imported = re.compile(r"^ *(?:from ([\w.]+) import|import ([\w.]+))", re.MULTILINE)
+
+    foreign = [
+        f"{_name(path)} imports {source or module}"
+        for path in files
+        for source, module in imported.findall(path.read_text())
+        if not _is_in(source or module, allowed)
+    ]
+
+    assert files
+    assert not foreign
 
 
 # ---- Purity ------------------------------------------------------------------------------------

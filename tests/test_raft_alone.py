@@ -1,0 +1,34 @@
+"""The library's tests pass in a folder that holds nothing but them and the library."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.program import ROOT, run_program
+
+pytestmark = [pytest.mark.slow, pytest.mark.proof]
+
+PASSED_MIN = 600  # so that the proof fails if most tests are skipped, or not found
+
+
+def test_library_when_it_is_copied_with_its_tests_then_the_fast_ones_pass(tmp_path: Path) -> None:
+    """Without the store, this project's settings for pytest, or any plugin but pytest-timeout."""
+    for folder in ("raft", "tests/raft"):
+        ignore = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=ignore)
+    environ = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST_", "PYTHONPATH"))}
+    environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    options = ["-q", "-p", "pytest_timeout", "--timeout=300", "--strict-markers"]
+    options += ["-m", "not (slow or proof or cluster)"]
+
+    said = run_program([sys.executable, "-m", "pytest", *options, "tests/raft"], tmp_path, environ)
+
+    passed = re.search(r"^(\d+) passed", said, re.MULTILINE)
+    assert passed, said
+    assert int(passed[1]) >= PASSED_MIN
