@@ -9,6 +9,8 @@ emptied. A crash between any two steps leaves a state and a log that fit
 (``raft.founding.fit_log``).
 Rule 3: a transfer may be interrupted anywhere. If a chunk comes again, the answer says what is here
 already. If one is missing, both sides begin anew.
+Rule 4: each side gives a transfer up only when the other one is silent. To install a large state may
+take minutes, so the follower goes on answering meanwhile.
 
 The driver (``raft/driver.py``) calls this, and is called back through ``Host``.
 """
@@ -46,9 +48,8 @@ SAVE_SHARE_MIN: Final = 0.5
 POLL_S: Final = 0.5
 RESEND_S: Final = 3.0
 RETRY_S: Final = 5.0
-# A follower may need seconds to install a large state. One that is silent for this long is given
-# up: its copy of the state, and the log behind it, are kept no longer. If it comes back, it begins
-# anew.
+# After this much silence a transfer is given up. The leader frees its copy of the state and the log
+# behind it, the follower what it has received.
 SILENCE_S: Final = 120.0
 # For a follower that gets a snapshot, and for a while after, the log keeps what comes next, up to
 # this many times its usual size. Otherwise the follower would soon need another snapshot.
@@ -117,6 +118,7 @@ class _Incoming:
 
     last_chunk: SnapshotChunk
     writer: SnapshotWriter
+    heard_s: float = 0.0  # when the last chunk came
     is_whole: bool = False
 
 
@@ -286,12 +288,12 @@ class StateKeeper:
         """A chunk has come from the leader of the present term."""
         with self._lock:
             incoming = self._incoming
-            if incoming is not None and incoming.is_whole:
-                # The state is being installed, and the answer comes afterwards. A chunk of another
-                # transfer gets no answer, so that it is sent again.
-                if incoming.last_chunk.snapshot_id == chunk.snapshot_id:
-                    incoming.last_chunk = chunk
-                return
+            is_installing = incoming is not None and incoming.is_whole
+        if incoming is not None and is_installing:
+            # A chunk of another transfer gets no answer, so that it is sent again.
+            if incoming.last_chunk.snapshot_id == chunk.snapshot_id:
+                self._host.answer_chunk(chunk, incoming.writer.received_bytes, SnapshotOutcome.MORE)
+            return
         if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:
             if chunk.offset:
                 self._host.answer_chunk(chunk, 0, SnapshotOutcome.REFUSED)
@@ -307,7 +309,7 @@ class StateKeeper:
                     self._incoming = None
                 self._host.answer_chunk(chunk, 0, SnapshotOutcome.REFUSED)
                 return
-        incoming.last_chunk = chunk
+        incoming.last_chunk, incoming.heard_s = chunk, time.monotonic()
         is_whole = False
         if chunk.offset == incoming.writer.received_bytes:
             try:
@@ -326,6 +328,16 @@ class StateKeeper:
                 return
         received_bytes = incoming.writer.received_bytes
         self._host.answer_chunk(chunk, received_bytes, SnapshotOutcome.MORE)
+
+    def _drop_silent(self) -> None:
+        """Drop a part of a state whose leader is gone. The next one may have no reason to send any."""
+        with self._lock:
+            incoming = self._incoming
+            if not incoming or incoming.is_whole or time.monotonic() < incoming.heard_s + SILENCE_S:
+                return
+            self._incoming = None
+        log.warning("snapshot given up: no more comes from member=%s", incoming.last_chunk.sender)
+        incoming.writer.abort()
 
     def _refuse(self, incoming: _Incoming, error: Exception) -> None:
         log.error("a snapshot can't be installed: %s", error)
@@ -355,6 +367,8 @@ class StateKeeper:
             for member_id in wanted:
                 self._begin_sending(member_id)
             self._resend_late()
+            if self.is_receiving:
+                self.moves.put(self._drop_silent)
         self.save()
 
     def _check_files(self) -> None:

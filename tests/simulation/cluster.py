@@ -750,11 +750,11 @@ class SimCluster(World):
             )  # the core sends no such answer
             return
         if server.installing:
-            # It is answered once the state is installed. A chunk of another transfer gets no
-            # answer.
+            # A chunk of another transfer gets no answer.
             assert server.last_chunk is not None
             if server.last_chunk.snapshot_id == chunk.snapshot_id:
-                server.last_chunk = chunk
+                received_bytes = server.last_chunk.offset + len(server.last_chunk.data)
+                server.core.answer_chunk(chunk, received_bytes, SnapshotOutcome.MORE)
             return
         result = server.receiving.take(chunk, self.invariants.entries_of(chunk.snapshot_id))
         if not isinstance(result, SimState):
