@@ -205,7 +205,8 @@ class Server:
         self._proofs = ProofRule(settings.data_dir)
         self._secret = SecretFile(settings.cluster_secret_file, settings.data_dir)
         log.info("cluster secret file=%s", self._secret.path)
-        certificates = None if settings.tls is None else Certificates(settings.tls)
+        hint = " (cluster_manager.py --action certs)"
+        certificates = None if settings.tls is None else Certificates(settings.tls, hint=hint)
         self._trust = Trust(
             self._secret.known,
             self._proofs.are_needed,

@@ -541,7 +541,7 @@ class Candidate:
     def on_messages(self, messages: Sequence[Message]) -> None:
         self._replies += [m for m in messages if isinstance(m, VoteReply) and not m.pre_vote]
 
-    def on_part(self, member_id: MemberId) -> None:
+    def on_bytes(self, member_id: MemberId) -> None:
         """A long message is on its way."""
 
     @staticmethod

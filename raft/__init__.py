@@ -1,7 +1,7 @@
 """Raft: several machines hold one state. Any minority of them may fail.
 
-``README.md`` in this folder shows it in forty lines. Write a ``State`` with three methods, and give
-it to a ``Replica``, which runs one node.
+``README.md`` in this folder has an example. Write a ``State`` with three methods, and give
+it to a ``Replica``, which runs one node. ``raft.testing`` runs a whole cluster within a test.
 """
 
 from __future__ import annotations
@@ -11,42 +11,70 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raft.config import NodeConfig
+    from raft.disk_format import DataDirError
     from raft.errors import (
+        AskAgainError,
         BusyError,
+        FailedError,
+        NewerProgramNeededError,
         NoLeaderError,
         NoSpaceError,
         NotLeaderError,
         OutcomeUnknownError,
+        OutdatedError,
         RaftError,
+        StateError,
         TooLargeError,
     )
     from raft.machine import StateMachine
+    from raft.membership import Member
     from raft.node import RaftNode
     from raft.replica import Replica
+    from raft.sockets import AddressError
     from raft.state import State
+    from raft.status import NodeStatus
+    from raft.tls import CertificateError, TlsFiles
+    from raft.version import PROTOCOL, VERSION
 
 __all__ = [
+    "PROTOCOL",
+    "VERSION",
+    "AddressError",
+    "AskAgainError",
     "BusyError",
+    "CertificateError",
+    "DataDirError",
+    "FailedError",
+    "Member",
+    "NewerProgramNeededError",
     "NoLeaderError",
     "NoSpaceError",
     "NodeConfig",
+    "NodeStatus",
     "NotLeaderError",
     "OutcomeUnknownError",
+    "OutdatedError",
     "RaftError",
     "RaftNode",
     "Replica",
     "State",
+    "StateError",
     "StateMachine",
+    "TlsFiles",
     "TooLargeError",
 ]
 
-_MODULES = ("errors", "config", "machine", "state", "node", "replica")
+# The light ones first.
+_MODULES = (
+    *("version", "errors", "membership", "config", "disk_format", "tls", "sockets"),
+    *("machine", "state", "node", "replica"),
+)
 
 
 def __getattr__(name: str) -> object:
     """Import a public name when it is first used.
 
-    Programs that only handle errors, such as clients, need not load a whole node for them.
+    Programs that only handle errors need not load a whole node for them.
     """
     if name in __all__:
         for module in _MODULES:
@@ -54,3 +82,7 @@ def __getattr__(name: str) -> object:
             if getattr(found, name, None) is not None:
                 return getattr(found, name)
     raise AttributeError(f"module 'raft' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return __all__

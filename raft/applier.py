@@ -11,13 +11,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import Final
 
 from raft.clock import ClusterClock
 from raft.core import RaftCore
 from raft.disk_log import ReplicationLog
-from raft.entries import Entry
-from raft.errors import NewerProgramNeededError
+from raft.entries import Entry, EntryKind
+from raft.errors import NewerProgramNeededError, StateError
 from raft.machine import APPLY_S_MAX, StateMachine
 from raft.milestones import Milestones
 from raft.ready import Role
@@ -25,6 +26,8 @@ from raft.ready import Role
 # The most that raft-applier takes at a time, and that the loop does.
 APPLY_BYTES_MAX: Final = 1024 * 1024
 QUICK_BYTES_MAX: Final = 64 * 1024
+
+_kind: Final = attrgetter("kind")
 
 
 class Applier:
@@ -57,7 +60,7 @@ class Applier:
         self.applied_index = machine.position.index
         self.milestones = Milestones()
         self.halt = ""  # why no more entries can be applied, for a person
-        self._stopping = False
+        self._stopping = self.is_aborted = False
         # Whether a thread uses the state machine, and whether another one is to have it next.
         self._is_taken = False
         self._is_wanted = False
@@ -107,10 +110,13 @@ class Applier:
     def _apply(self, entries: Sequence[Entry]) -> None:
         """The caller has taken the state machine; this gives it back."""
         results: Sequence[object] = ()
-        halt = ""
+        machine, halt = self._machine, ""
         until_s = time.monotonic() + APPLY_S_MAX
         try:
-            results = self._machine.apply(entries)
+            if EntryKind.PART in map(_kind, entries):
+                results = machine.parts.apply(entries, machine.apply, machine.stamped)
+            else:
+                results = machine.apply(entries)
         except NewerProgramNeededError as error:
             halt = str(error)
         with self._lock:
@@ -150,16 +156,23 @@ class Applier:
         self._stopping = True
         self._due.notify_all()
 
+    def abort_locked(self) -> None:
+        """A thread has failed, perhaps within the state machine: nobody may have that any more."""
+        self.is_aborted = True
+        self._handed_over.notify_all()
+
     # ---- The state machine for one thread alone: to save its state, or to replace it -----------
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """Wait until no thread applies; none does within this context."""
+        """Wait until no thread applies; none does within this context. Raises StateError."""
         with self._lock:
             if self._is_taken:
                 self._is_wanted = True
-                while self._is_wanted:
+                while self._is_wanted and not self.is_aborted:
                     self._handed_over.wait()
+            if self.is_aborted:
+                raise StateError("the node has failed")
             self._is_taken = True
         try:
             yield
@@ -191,7 +204,7 @@ class Applier:
         """
         next_upkeep_s = 0.0
         # Another thread may still leave an unfinished entry to this one.
-        while not self._stopping or self._is_taken:
+        while not (self.is_aborted or (self._stopping and not self._is_taken)):
             if self._unfinished:
                 self._apply(self._unfinished)
                 continue

@@ -1,6 +1,6 @@
 """What callers of this node want: their reads and writes, whoever leads.
 
-``raft/writes.py`` knows what becomes of the writes, ``raft/waiting.py`` which reads wait. This file
+``raft/writes.py`` knows what becomes of the writes, ``raft/reads.py`` which reads wait. This file
 brings them on their way: into this leader's log, to a leader elsewhere, or to a round of heartbeats. It
 also takes what followers hand to this leader.
 
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 import random
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -21,13 +22,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raft import parts
 from raft.applier import Applier
 from raft.audit import StateAudit
 from raft.clock import ClusterClock
 from raft.config import NodeConfig
 from raft.core import RaftCore
 from raft.disk_health import DiskHealth
-from raft.entries import Entry
+from raft.entries import Entry, Part
 from raft.errors import (
     BusyError,
     NoLeaderError,
@@ -36,21 +38,25 @@ from raft.errors import (
     OutdatedError,
     RaftError,
 )
-from raft.follower_reads import FollowerReads
+from raft.follower_reads import Questions
 from raft.forwarding import Forwarding, Intake
 from raft.links import PeerLinks
+from raft.long_writes import LongWrites
 from raft.machine import StateMachine
 from raft.membership import MemberId
 from raft.messages import Proposal, ProposalReply, ReadIndexReply, Room, RoomReport
-from raft.reads import Lease
+from raft.reads import Lease, Reads
 from raft.ready import Role
-from raft.waiting import Pending, Reads
+from raft.version import PARTS_PROTOCOL
+from raft.waiting import Pending, ended
 from raft.writes import Writes
 
 # To apply this many entries takes some 0.2 s.
 APPLY_LAG_MAX: Final = 20_000
 # Large values may travel as slowly as this, to the leader and back.
 SLOW_BYTES_PER_S: Final = 1024 * 1024
+# The ticket of a read that this leader could not begin yet. No round has it.
+_NOT_BEGUN: Final = sys.maxsize
 
 
 class Callers:
@@ -71,6 +77,7 @@ class Callers:
         boot_id: str,
         calls: deque[Callable[[], object]],
         wake: Callable[[], None],
+        now_s: Callable[[], float] = time.monotonic,
     ) -> None:
         """What ends is added to ``calls``, which somebody makes without the lock after ``wake``."""
         self._config = config
@@ -84,11 +91,14 @@ class Callers:
         self._disk_health = disk_health
         self._calls = calls
         self._wake = wake
+        self._now_s = now_s
         self._is_closed = False
-        self._leaderless_since_s: float | None = time.monotonic()  # None: a leader is known
+        self._leaderless_since_s: float | None = now_s()  # None: a leader is known
         self.reads = Reads()
-        self.follower_reads = FollowerReads[Pending](core, random.getrandbits(62))
+        rng = random.Random(boot_id)
+        self.questions = Questions(core, rng.getrandbits(62))
         self.writes = Writes()
+        self._long_writes = LongWrites(core.config, rng, self._write_short, self.deadline_s)
         self.least_basis = 0  # see ``RaftNode.outdate``
         self._refusing_index = 0  # up to here the log may have commands that refuse later ones
         self._withheld: list[Pending] = []  # writes that are done, and may not be answered yet
@@ -107,13 +117,13 @@ class Callers:
     @property
     def is_empty(self) -> bool:
         """Whether nobody waits."""
-        return self.reads.is_empty and self.writes.is_empty
+        return self.writes.is_empty and not (self.reads.waiting or self._long_writes.waiting)
 
     @property
     def leaderless_s(self) -> float:
         """For how long no leader has been known; 0 if one is."""
         since_s = self._leaderless_since_s
-        return 0.0 if since_s is None else time.monotonic() - since_s
+        return 0.0 if since_s is None else self._now_s() - since_s
 
     # ---- Who waits no longer -------------------------------------------------------------------
 
@@ -127,7 +137,7 @@ class Callers:
         if self._core.leader_id is not None:
             self._leaderless_since_s = None
         elif self._leaderless_since_s is None:
-            self._leaderless_since_s = time.monotonic()
+            self._leaderless_since_s = self._now_s()
         self.leaders_room = Room.PLENTY
         # Others have led, and may have put some there.
         self._refusing_index = self._core.log.last_index
@@ -136,7 +146,9 @@ class Callers:
             lost = OutcomeUnknownError("this node lost the leadership")
             self._end(self.writes.step_down(self._core.led_commit_index, lost))
             self._awaited.clear()
-        self.restart_reads()
+        # Reads for one leadership end, the others begin anew.
+        self.questions.clear()
+        self._begin_anew(self.reads.take())
 
     def take_hurried(self) -> set[MemberId]:
         """The followers that have to hear at once what is committed."""
@@ -148,18 +160,20 @@ class Callers:
 
     def tick(self, ticks: int, now_s: float) -> None:
         """Time has passed: end who has waited too long, and ask again what was not answered."""
-        self.follower_reads.tick(ticks)
+        self.questions.tick(ticks)
         self.forwarding.tick(ticks)
         self.answer_writes()
-        if self._core.role is Role.LEADER:
-            # This leader could not answer them when they came. The core still has the others.
-            self._begin_anew(self.follower_reads.take_waiting())
-        text = "no majority has confirmed it in time"
+        self._begin_anew(self.reads.take(lambda reader: reader.ticket == _NOT_BEGUN))
         leads = self._core.role is Role.LEADER
+        begun = self._machine.parts.progress() if leads else {}
+        if drops := self._long_writes.stalled(begun, ticks):
+            with suppress(RaftError):  # they come due again
+                self._core.propose(drops)
+        text = "no majority has confirmed it in time"
         # A follower that does not get so far in time sends its readers to the leader.
         error = NoLeaderError(text) if leads else self._core.not_leader()
-        late = self.reads.late(now_s, error)
-        self._end(late + self.writes.late(now_s, OutcomeUnknownError(text), error))
+        self._end(ended(self.reads.take(lambda reader: reader.deadline_s <= now_s), error))
+        self._end(self.writes.late(now_s, OutcomeUnknownError(text), error))
 
     def finish(self, done: Sequence[Pending]) -> None:
         """Let those who waited know that it has ended well."""
@@ -174,23 +188,21 @@ class Callers:
         if done:
             self._wake()
 
-    def _end(self, ended: Sequence[Pending]) -> None:
+    def _end(self, failed: Sequence[Pending]) -> None:
         """Let those know who waited in vain: each has its error."""
-        if ended:
-            self._calls.extend(pending.finish for pending in ended)
+        if failed:
+            self._calls.extend(pending.finish for pending in failed)
             self._wake()
 
     def end_all(self, why: str) -> None:
         """This node answers nobody any more: what it has under way may be done elsewhere."""
         error = self._core.not_leader()
-        reads = self.reads.take_all()
-        for reader in reads:
-            reader.error = error
-        self.follower_reads.clear()
+        self.questions.clear()
+        self._end(ended(self.reads.take(), error))
         withheld, self._withheld = self._withheld, []
-        for pending in withheld:
-            pending.error = OutcomeUnknownError(why)
-        self._end(reads + withheld + self.writes.fail(OutcomeUnknownError(why), error))
+        self._end(ended(withheld, OutcomeUnknownError(why)))
+        self._end(self.writes.fail(OutcomeUnknownError(why), error))
+        self._end(self._long_writes.fail(error))
 
     def check_leading(self) -> None:
         """Raise NotLeaderError or NoLeaderError unless this node leads, and may serve."""
@@ -214,7 +226,7 @@ class Callers:
         """When somebody who waits from now on, with so much to write, has waited in vain."""
         # A leader without a majority steps down long before this, and what may follow another one has
         # time for an election. For the others, the deadline is for disks that hang.
-        now_s, patience_s = time.monotonic(), 2 * self._config.election_timeout_max_s
+        now_s, patience_s = self._now_s(), 2 * self._config.election_timeout_max_s
         if self._leaderless_since_s is not None:
             # Who comes late to an outage need not wait as long as the first one.
             patience_s = max(patience_s / 10, self._leaderless_since_s + patience_s - now_s)
@@ -227,6 +239,15 @@ class Callers:
 
         Raises what ``RaftNode.propose_later`` raises; then nothing was proposed.
         """
+        is_long = max(map(len, pending.commands)) > self._core.config.long_bytes
+        if is_long and self._machine.protocol >= PARTS_PROTOCOL:
+            self._check_able()
+            self._long_writes.add(pending)
+        else:
+            self._write_short(pending)
+
+    def _write_short(self, pending: Pending) -> None:
+        """The same, with each command as one entry."""
         if self._core.role is Role.LEADER and not (pending.may_follow and self.writes.has_waiting):
             try:
                 self._propose(pending)
@@ -239,7 +260,7 @@ class Callers:
             self.check_leading()
         self._check_able()
         if self.writes.waiting_bytes >= self._core.config.uncommitted_bytes_max:
-            raise BusyError("too many writes wait for a primary; try again")
+            raise BusyError("too many writes wait for a leader; try again")
         pending.was_held = not self._has_taker
         self.writes.add(pending)
 
@@ -250,7 +271,7 @@ class Callers:
         if core.role is not Role.LEADER:
             return core.leader_id is not None and self.forwarding.is_open
         is_ready = self._clock.is_sure and not self._lease.must_wait()
-        return is_ready and core.transfer_target is None and not core.is_full
+        return is_ready and core.leadership.heir is None and not core.leadership.is_full
 
     def _propose(self, pending: Pending) -> None:
         self._check_room()
@@ -295,11 +316,16 @@ class Callers:
     def _stamped(self, commands: Sequence[bytes]) -> Sequence[bytes]:
         if not self._clock.is_sure:
             raise NoLeaderError("the leader has yet to apply its log; try again")
-        now_ms = self._clock.now_ms()
-        return [self._machine.stamped(command, now_ms) for command in commands]
+        now_ms, stamped = self._clock.now_ms(), self._machine.stamped
+        return [
+            parts.with_time(each, now_ms) if isinstance(each, Part) else stamped(each, now_ms)
+            for each in commands
+        ]
 
     def move_writes(self) -> None:
         """Bring the writes that wait on their way: those of this node's callers, and of followers."""
+        if self._long_writes.waiting:
+            self._end(self._long_writes.move(self._now_s()))
         if self.writes.has_waiting:
             self._end(self.writes.outdated(self.least_basis))
             if self._has_taker:
@@ -352,7 +378,7 @@ class Callers:
             # A leader whose lease still runs may answer reads that do not see them.
             self._withheld += done
             self.answer_writes()
-        self.finish(self.reads.reached(entries[-1].index))
+        self.answer_reads()
 
     def answer_writes(self) -> None:
         """Answer the writes that are done, unless an earlier leader's lease may still run."""
@@ -363,7 +389,7 @@ class Callers:
     def restored(self, index: int) -> None:
         """A state has taken the place of the entries up to here."""
         self._end(self.writes.covered(index, self._core.log.term_at(index)))
-        self.finish(self.reads.reached(index))
+        self.answer_reads()
 
     # ---- Reads ---------------------------------------------------------------------------------
 
@@ -376,20 +402,18 @@ class Callers:
         self.check_leading()
         core = self._core
         reader.term = core.term  # it may have changed while the reader waited for the lock
-        # With asynchronous replication, writes may be done that are not committed yet. A read has
-        # to see them all the same.
-        reader.last = core.log.last_index if self._config.async_replication else 0
         if reader.needs_stamp:
             reader.last = self._propose_stamp()
-        self.reads.add(reader)
+        # With asynchronous replication, writes may be done that are not committed yet. A read has
+        # to see them all the same.
+        least = core.log.last_index if self._config.async_replication else core.read_index()
+        reader.last = max(reader.last, least)
         # A follower's question may be as good as a round: see raft/follower_reads.py.
         needs_round = not self._lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))
         )
-        if needs_round or reader.needs_stamp or not core.committed_in_own_term:
-            core.read_index(reader)
-        else:
-            self.confirmed(core.log.commit_index, [reader])
+        reader.ticket = core.leadership.round_for_read() if needs_round else 0
+        self.reads.add(reader)
 
     def _propose_stamp(self) -> int:
         """Put the time into the log; returns the index."""
@@ -410,39 +434,35 @@ class Callers:
         asks_first = core.leader_id is not None and self._links.program_of(core.leader_id).is_first
         if core.role is not Role.LEADER and asks_first:
             raise core.not_leader()
-        reader.term, reader.cluster_ms = core.term, None
+        reader.term, reader.last, reader.cluster_ms = core.term, 0, None
         if core.role is Role.LEADER:
             with suppress(NoLeaderError):
                 self.read(reader)
                 return
-        reader.last = 0
+            reader.ticket = _NOT_BEGUN
+        else:
+            reader.ticket = self.questions.want(needs_stamp=reader.needs_stamp)
         self.reads.add(reader)
-        self.follower_reads.add(reader, needs_stamp=reader.needs_stamp)
-
-    def restart_reads(self) -> None:
-        """Somebody else leads, or nobody. Reads for one leadership end, the others begin anew."""
-        self.follower_reads.clear()
-        self._begin_anew(self.reads.restart())
 
     def _begin_anew(self, readers: Sequence[Pending]) -> None:
         for reader in readers:
-            if reader not in self.reads:
-                continue  # it was given up meanwhile
             try:
                 if not reader.may_follow:
                     raise self._core.not_leader()
                 self.read_anywhere(reader)
             except RaftError as error:
-                reader.error = error
-                self._end(self.reads.take([reader]))
-
-    def confirmed(self, read_index: int, readers: Sequence[Pending]) -> None:
-        """A majority has confirmed the leadership since these reads began: this is their read index."""
-        self.finish(self.reads.confirmed(read_index, readers, self._applier.applied_index))
+                self._end(ended([reader], error))
 
     def question_answered(self, reply: ReadIndexReply) -> None:
         """The leader has answered: the reads that have asked go on once this node is that far."""
-        if readers := self.follower_reads.take_answered(reply):
-            for reader in readers:
+        if self.questions.is_answered(reply):
+            for reader in self.reads.take(lambda reader: reader.ticket == reply.number):
+                reader.ticket, reader.last = 0, reply.read_index
                 reader.cluster_ms = reply.cluster_ms
-            self.confirmed(reply.read_index, readers)
+                self.reads.add(reader)
+
+    def answer_reads(self) -> None:
+        """Let the reads go on that wait for nothing any more."""
+        if self.reads.waiting:
+            confirmed_round = self._core.leadership.confirmed_round
+            self.finish(self.reads.take_due(confirmed_round, self._applier.applied_index))

@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raft.messages import FIRST_PROGRAM, Program
+from raft.messages import Program
 from raft.ready import RaftConfig
+from raft.version import VERSION
 
 TICK_S: Final = 0.01
+_ANY_PROGRAM: Final = Program(1, VERSION)  # whose commands have not changed since its first version
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +31,7 @@ class NodeConfig:
     # The size of the log on disk. The state is saved, and the log compacted, at half of it at the latest.
     log_bytes_max: int = 64 * 1024 * 1024
     # The entries that the state machine understands (see ``StateMachine.level``).
-    program: Program = FIRST_PROGRAM
+    program: Program = _ANY_PROGRAM
 
     def in_ticks(self) -> RaftConfig:
         """The same for the core. Raises ValueError if the times don't fit each other."""

@@ -6,21 +6,20 @@ pages that they follow.
 
 Calls and messages go in, values come out:
 
-    tick()               time has passed      ready()                   write this, then send that
-    step(message)        a peer has spoken    followers.append_for(x)   the next append to x
-    propose(payloads)    clients write        entries_to_apply(first)   what is committed
-    read_index(token)    a client reads       reads.take()              reads that may go on
+    tick()               time has passed      ready()                     write this, then send that
+    step(message)        a peer has spoken    leadership.append_for(x)    the next append to x
+    propose(payloads)    clients write        entries_to_apply(first)     what is committed
+    read_index()         a client reads       leadership.confirmed_round  which reads may go on
 
-Parts of the core with a subject of their own have their own files: ``raft/followers.py`` (the
-leader's side of replication), ``raft/log.py``, ``raft/reads.py``, ``raft/election_timer.py``,
-``raft/learners.py``.
+Parts of the core with a subject of their own have their own files: ``raft/leadership.py`` (the
+leader's side of replication), ``raft/log.py``, ``raft/election_timer.py``, ``raft/learners.py``.
 
 Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks, chance is
 the ``random.Random`` that the core is given. So the same calls always have the same results.
 Rule 2: a server keeps its word after a crash. Whatever a message claims (a term, a vote, an entry)
 has to be on disk before the message leaves. ``ready`` gives both together, and ``advance`` says
 that the write is durable. The server counts its own vote, and its own copy of an entry, only then.
-Rule 3: an assertion that fails means a bug of ours or a broken disk. The process must stop.
+Rule 3: an assertion that fails means a bug of ours or a broken disk. The node must stop.
 
 Read on in ``raft/driver.py``, which does what the core decides.
 """
@@ -28,15 +27,14 @@ Read on in ``raft/driver.py``, which does what the core decides.
 from __future__ import annotations
 
 import random
-from collections import deque
-from collections.abc import Container, Hashable, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 from raft.election_timer import ElectionTimer
-from raft.entries import Entry, EntryKind, HardState
+from raft.entries import Entry, EntryKind, HardState, kind_of
 from raft.errors import BusyError, NoLeaderError, NotLeaderError
-from raft.followers import Followers, ProgressState
+from raft.leadership import Leadership, ProgressState
 from raft.learners import due_change
-from raft.log import RaftLog, entry_bytes
+from raft.log import RaftLog
 from raft.membership import Member, MemberId, Membership, MembershipLog, Snapshot
 from raft.messages import (
     AppendEntries,
@@ -53,7 +51,6 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.reads import ReadRounds
 from raft.ready import RaftConfig, Ready, Role
 
 
@@ -94,15 +91,8 @@ class RaftCore:
         # The driver sets these two: whether this server is fit to lead, and what its disk has left.
         self.may_campaign = True
         self.room = Room.PLENTY
-        # Volatile state of a leader.
         self._notices: list[str] = []
-        self.followers = Followers(member_id, config, log, self._notices)
-        self.reads = ReadRounds(self.followers, log)
-        self._term_first_index = 0  # of the first entry of this leadership
-        self._uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) by proposal
-        self._uncommitted_bytes = 0
-        self.transfer_target: MemberId | None = None  # the server that is to lead instead
-        self._transfer_ticks = 0
+        self.leadership = Leadership(member_id, config, log, self._notices)
         self.leaders_commit_index = 0  # as this follower was told last
         # Left from earlier leaderships: how far the last one had committed, and its term. A
         # server that voted for itself before it was started may have led.
@@ -118,7 +108,6 @@ class RaftCore:
 
     def tick(self) -> None:
         """One tick has passed."""
-        self.followers.now_ticks += 1
         if self.role is Role.LEADER:
             self._tick_leader()
         elif self._timer.tick():
@@ -133,22 +122,19 @@ class RaftCore:
             self._campaign(pre_vote=True, needs_all=True)
 
     def _tick_leader(self) -> None:
-        self.followers.tick()
-        if self.transfer_target is not None:
-            self._transfer_ticks += 1
-            if self._transfer_ticks >= self.config.election_ticks_min:
-                self.transfer_target = None  # it does not take over: go on (thesis 3.10)
-        if not self.membership.has_quorum(self.followers.answering):
+        self.leadership.tick()
+        if not self.membership.has_quorum(self.leadership.answering):
             # Check-quorum: clients must not wait for a leader that is cut off (thesis 6.2).
             self._become_follower(self.term, None)
             return
         if self._may_change_membership:
-            self.followers.forget_outsiders(self._memberships.latest_index)
-            if (changed := due_change(self.followers)) is not None:
+            self.leadership.forget_outsiders(self._memberships.latest_index)
+            if (changed := due_change(self.leadership)) is not None:
                 self._propose_membership(changed)
 
-    def hear_part(self, member_id: MemberId) -> bool:
-        """A part of a message has arrived; True if that is a sign of life of the present leader."""
+    def hear_bytes(self, member_id: MemberId) -> bool:
+        """Some of a long message has arrived, which is a sign of life. True: it is the leader's."""
+        self.leadership.hear(member_id)
         if self.role is not Role.FOLLOWER or self.leader_id != member_id:
             return False
         self._timer.put_off()
@@ -187,7 +173,7 @@ class RaftCore:
             case SnapshotChunk() | PayloadPiece():
                 self._hear_leader(message.sender)
             case SnapshotReply() | PayloadReply():
-                self.followers.hear(message.sender)
+                self.leadership.hear(message.sender)
             case TimeoutNow():
                 self._on_timeout_now()
             case _:
@@ -199,7 +185,7 @@ class RaftCore:
             case VoteRequest() if self._hears_leader and not message.transfer:
                 # A leader that works must not be disturbed (thesis 4.2.3). The server that asks may
                 # have been removed without knowing it.
-                self.followers.tell_outsider(message.sender)
+                self.leadership.tell_outsider(message.sender)
                 return False
             case VoteRequest(pre_vote=True) | VoteReply(pre_vote=True, granted=True):
                 return True  # a term that is only asked about; ours stays
@@ -212,8 +198,8 @@ class RaftCore:
     def silent_ticks(self, member_id: MemberId) -> int | None:
         """How long ago this server heard that one; None: a follower hears only its leader."""
         if self.role is Role.LEADER:
-            progress = self.followers.progress.get(member_id)
-            return None if progress is None else self.followers.now_ticks - progress.heard_ticks
+            progress = self.leadership.progress.get(member_id)
+            return None if progress is None else self.leadership.now_ticks - progress.heard_ticks
         return self._timer.elapsed_ticks if member_id == self.leader_id else None
 
     @property
@@ -250,15 +236,11 @@ class RaftCore:
         if self.role is Role.LEADER:
             self._timer.restart()
             self.led_commit_index = self.log.commit_index
+            # The driver tells those who wait for writes and reads.
+            self.leadership = Leadership(self.member_id, self.config, self.log, self._notices)
         self.role = Role.FOLLOWER
         self.leader_id = leader_id
         self._votes = {}
-        # If a leadership is over, the driver tells those who wait for writes and reads.
-        self.followers.clear()
-        self.reads.clear()
-        self._uncommitted.clear()
-        self._uncommitted_bytes = 0
-        self.transfer_target = None
 
     def _campaign(self, *, pre_vote: bool, transfer: bool = False, needs_all: bool = False) -> None:
         """Ask for votes. With ``pre_vote`` only ask whether an election could be won (thesis 9.6).
@@ -349,11 +331,13 @@ class RaftCore:
         self._led_term = self.term
         self.leader_id = self.member_id
         self._timer.election_won()
-        self.followers.lead(self.term, self.membership)
+        self.leadership = Leadership(
+            self.member_id, self.config, self.log, self._notices, self.term
+        )
+        self.leadership.follow(self.membership)
         # A leader can only commit earlier entries together with one of its own term (paper 5.4.2),
-        # and only then does it know the commit index that reads must reach (thesis 6.4). So append
-        # one now.
-        self._term_first_index = self._append(EntryKind.NOOP, [b""])
+        # and reads wait for that too (thesis 6.4). So append one now.
+        self._append(EntryKind.NOOP, [b""])
 
     @property
     def leader(self) -> Member | None:
@@ -468,25 +452,21 @@ class RaftCore:
         """
         if self.role is not Role.LEADER:
             raise self.not_leader()
-        if self.transfer_target is not None:
+        if self.leadership.heir is not None:
             raise NoLeaderError("the leadership is being handed over; try again")
-        if self.is_full:
+        if self.leadership.is_full:
             raise BusyError("too many writes wait for a majority; try again")
         if mark:
             self._append(EntryKind.MARK, [mark])
         return self._append(EntryKind.COMMAND, payloads)
 
-    @property
-    def is_full(self) -> bool:
-        """Whether so much waits for a majority that this leader takes no more."""
-        return self._uncommitted_bytes >= self.config.uncommitted_bytes_max
-
     def _append(self, kind: EntryKind, payloads: Sequence[bytes]) -> int:
         first, term = self.log.last_index + 1, self.term
-        entries = [Entry(first + i, term, kind, data) for i, data in enumerate(payloads)]
-        size_bytes = sum(map(entry_bytes, entries))
-        self._uncommitted.append((entries[-1].index, size_bytes))
-        self._uncommitted_bytes += size_bytes
+        entries = [
+            Entry(index, term, kind_of(data, kind), data)
+            for index, data in enumerate(payloads, first)
+        ]
+        self.leadership.appended(entries)
         self._append_entries(entries)
         return first
 
@@ -498,18 +478,17 @@ class RaftCore:
                 self._use_latest_membership()
 
     def _on_append_reply(self, message: AppendReply) -> None:
-        if self.followers.on_reply(message):
+        if self.leadership.on_reply(message):
             self._advance_commit()
             self._go_on_with_transfer()
-        self.reads.finish_round()
 
     def _advance_commit(self) -> None:
         """Commit what a majority has on disk."""
-        index = self.followers.majority_index
+        index = self.leadership.majority_index
         # A majority is not enough for an entry of an earlier term: another leader could still
         # replace it. It is committed together with the first entry of this term (paper 5.4.2,
         # figure 8).
-        if index >= self._term_first_index:
+        if index >= self.leadership.first_index:
             self._commit_to(index)
             if not self._has_vote and self.membership_is_settled:
                 # This leader has removed itself, and was needed until that was committed (thesis
@@ -517,32 +496,27 @@ class RaftCore:
                 self._become_follower(self.term, None)
 
     def _commit_to(self, index: int) -> None:
-        if index <= self.log.commit_index:
-            return
-        self.log.commit_to(index)
-        while self._uncommitted and self._uncommitted[0][0] <= index:
-            self._uncommitted_bytes -= self._uncommitted.popleft()[1]
-        if self.committed_in_own_term:
-            self.reads.start_round()
+        if index > self.log.commit_index:
+            self.log.commit_to(index)
+            self.leadership.committed(index)
 
     # ---- Reads (thesis 6.4) --------------------------------------------------------------------
 
-    def read_index(self, token: Hashable) -> None:
-        """Ask for an index at which a read is linearizable; ``reads.take`` gives it later.
+    def read_index(self) -> int:
+        """The entry that a read which arrives now has to see. Raises NotLeaderError or NoLeaderError.
 
-        Raises NotLeaderError or NoLeaderError. A token that waits when the leadership ends is never
-        given.
+        The read must also know that no other leader was elected by now: see ``raft/reads.py``.
         """
         if self.role is not Role.LEADER:
             raise self.not_leader()
-        self.reads.add(token)
-        if self.committed_in_own_term:
-            self.reads.start_round()
+        # A new leader's commit index may be behind the cluster's. But all that others have committed
+        # stands before its own first entry.
+        return max(self.log.commit_index, self.leadership.first_index)
 
     @property
     def committed_in_own_term(self) -> bool:
         """Whether this leader's commit index is known to be the cluster's."""
-        return self.role is Role.LEADER and self.log.commit_index >= self._term_first_index
+        return self.role is Role.LEADER and self.log.commit_index >= self.leadership.first_index
 
     # ---- Changes of membership (thesis 4) ------------------------------------------------------
 
@@ -571,7 +545,7 @@ class RaftCore:
         if not self._may_change_membership:
             raise BusyError("another change is under way; try again")
         # Without a majority the change could neither be committed nor taken back.
-        answering = self.followers.answering
+        answering = self.leadership.answering
         if not changed.has_quorum(answering):
             count = len(set(answering).intersection(changed.voters))
             raise BusyError(
@@ -591,7 +565,7 @@ class RaftCore:
         # leader may have begun a change of its own, and the majorities of the two need not meet
         # (thesis 4.1).
         may_change = self.committed_in_own_term and self.membership_is_settled
-        return may_change and self.transfer_target is None
+        return may_change and self.leadership.heir is None
 
     @property
     def is_removed(self) -> bool:
@@ -605,15 +579,14 @@ class RaftCore:
     def failures_tolerated(self) -> int:
         """How many more voters may fail. A leader counts only those that answer."""
         if self.role is Role.LEADER:
-            return self.followers.failures_tolerated
+            return self.leadership.failures_tolerated
         return self.membership.failures_tolerated
 
     def _use_latest_membership(self) -> None:
         self.membership = self._memberships.latest
         self._has_vote = self.membership.is_voter(self.member_id)
         if self.role is Role.LEADER:
-            self.followers.follow(self.membership)
-            self.reads.finish_round()  # the servers that have not answered may no longer be needed
+            self.leadership.follow(self.membership)
 
     # ---- Leadership transfer (thesis 3.10) -----------------------------------------------------
 
@@ -628,21 +601,20 @@ class RaftCore:
         """
         if self.role is not Role.LEADER:
             raise self.not_leader()
-        if not self.committed_in_own_term or self.transfer_target is not None:
+        if not self.committed_in_own_term or self.leadership.heir is not None:
             raise BusyError("a change of leadership is under way; try again")
-        heir = self.followers.heir(target, unfit)
+        heir = self.leadership.able_heir(target, unfit)
         if heir is None:
             raise BusyError("no other voter can take over now, or not the one that is named")
-        self.transfer_target = heir
-        self._transfer_ticks = 0
+        self.leadership.heir, self.leadership.heir_since_ticks = heir, self.leadership.now_ticks
         self._go_on_with_transfer()
 
     def _go_on_with_transfer(self) -> None:
         """Tell the target to campaign, once everything is committed and the target has it all."""
-        target = self.transfer_target
+        target = self.leadership.heir
         if target is None or self.log.commit_index < self.log.last_index:
             return
-        if self.followers.progress[target].match_index == self.log.last_index:
+        if self.leadership.progress[target].match_index == self.log.last_index:
             self._messages.append(TimeoutNow(self.member_id, target, self.term))
 
     def _on_timeout_now(self) -> None:
@@ -655,7 +627,7 @@ class RaftCore:
         """The log on disk now begins at ``first_index``: a durable state covers what was before."""
         self.log.compact(first_index)
         self._memberships.compact(first_index)
-        self.followers.compacted()
+        self.leadership.compacted()
 
     def membership_at(self, index: int) -> tuple[int, Membership]:
         """The membership at a committed ``index``, to be saved with the state there.
@@ -798,7 +770,7 @@ class RaftCore:
         if self.role is Role.LEADER:
             assert self.leader_id == self.member_id
             assert self.voted_for == self.member_id
-            for progress in self.followers.progress.values():
+            for progress in self.leadership.progress.values():
                 assert progress.match_index < progress.next_index <= log.last_index + 1
                 is_held = progress.next_index >= log.first_index
                 assert is_held or progress.state is ProgressState.SNAPSHOT

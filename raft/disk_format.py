@@ -3,7 +3,7 @@
 A disk writes a sector whole or not at all. So after a crash, sectors of the last record may be
 missing, which shows as zeros. That is a *torn* record: nobody relies on it, and it can be cut
 off. Anything else is damage, and stops the node. If the two look the same, it counts as damage,
-with two exceptions (docs/adr/0003): a last record of which nothing is left, and a last record in
+with two exceptions: a last record of which nothing is left, and a last record in
 which a whole sector is zero.
 
 Nothing here changes a file. The files are listed at the top of ``raft/disk_log.py``.
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-from raft.entries import Entry, HardState, decode_entries
+from raft.entries import Entry, HardState, UnknownKindError, decode_entries
 from raft.membership import Identity
 
 FORMAT_VERSION = 2  # of identity.json and of segments; 1 was never released
@@ -29,8 +29,8 @@ SECTOR_BYTES = 512
 
 _WHAT_TO_DO = (
     "This node does not start with a damaged log. Nothing was changed. While the other nodes "
-    "are a majority, move this data directory away and start the node again with the same "
-    "command: it rejoins as a new member and copies the data from them. Never delete single "
+    "are a majority, move this data directory away and start the node again: as a new "
+    "member it copies the data from them. Never delete single "
     "files: the node would forget its promises."
 )
 
@@ -53,19 +53,22 @@ class FilesGoneError(DataDirError):
         super().__init__(
             f"{path} was deleted or replaced while this node was using it, so its writes are no "
             "longer safe. While the other nodes are a majority, move away what is left of the data "
-            "directory and start the node again with the same command: it rejoins as a new member "
-            "and copies the data from them. If there are no others, restore a backup."
+            "directory and start the node again: as a new member it "
+            "copies the data from them. If there are no others, restore a backup."
         )
 
 
 class UnknownFormatError(DataDirError):
     """Another version of the program, with another file format, wrote this directory."""
 
-    def __init__(self, path: Path, version: object) -> None:
-        super().__init__(
-            f"{path} has format version {version}, and this program reads only version "
-            f"{FORMAT_VERSION}. Start the version of the program that wrote it."
-        )
+    def __init__(self, path: Path, what: str) -> None:
+        super().__init__(f"{path} {what}. Start the version of the program that wrote it.")
+
+    @classmethod
+    def of_version(cls, path: Path, version: object) -> UnknownFormatError:
+        """The file says that it has this version."""
+        text = f"has format version {version}, and this program reads only version {FORMAT_VERSION}"
+        return cls(path, text)
 
 
 class CorruptLogError(DataDirError):
@@ -76,6 +79,13 @@ class CorruptLogError(DataDirError):
         self.path = path
         self.offset = offset
         self.reason = reason
+
+
+def unreadable(path: Path, offset: int, error: Exception) -> DataDirError:
+    """The error for a record that can't be decoded, for this reason."""
+    if isinstance(error, UnknownKindError):  # its checksum is right, so it is no damage
+        return UnknownFormatError(path, f"is of a later version: {error}")
+    return CorruptLogError(path, offset, str(error))
 
 
 class TornRecordError(Exception):
@@ -149,7 +159,7 @@ def decode_segment_header(path: Path, data: bytes) -> SegmentHeader:
     else:
         raise CorruptLogError(path, 0, "the segment's header has a wrong checksum")
     if version != FORMAT_VERSION:
-        raise UnknownFormatError(path, version)
+        raise UnknownFormatError.of_version(path, version)
     _magic, _version, *fields, term, vote, _crc = _SEGMENT_HEADER.unpack_from(data)
     sequence, begins_anew, first_index, base_term = fields
     try:
@@ -182,13 +192,6 @@ def encode_record(hard_state: HardState | None, entries: bytes) -> bytes:
         payload = _HARD_STATE.pack(hard_state.term, len(voted_for)) + voted_for + entries
     header = _RECORD_HEADER.pack(len(payload), kind, crc32(payload), 0)
     return _sealed(header[:-_CRC_BYTES]) + payload
-
-
-def encode_record_start(entry_header: bytes, data: bytes) -> bytes:
-    """The record of one entry, up to its ``data``."""
-    crc = crc32(data, crc32(entry_header))
-    header = _RECORD_HEADER.pack(len(entry_header) + len(data), _ENTRIES, crc, 0)
-    return _sealed(header[:-_CRC_BYTES]) + entry_header
 
 
 def _sealed(fields: bytes) -> bytes:
@@ -332,7 +335,7 @@ def decode_identity(path: Path, data: bytes) -> Identity:
             raise ValueError("its checksum is wrong")
         version = fields.pop("format_version")
         if version != FORMAT_VERSION:
-            raise UnknownFormatError(path, version)
+            raise UnknownFormatError.of_version(path, version)
         return Identity(**fields)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise CorruptLogError(path, 0, f"not an identity: {error!r}") from error

@@ -16,7 +16,7 @@ from raft.messages import Room
 
 log = logging.getLogger(__name__)
 
-# With less room than the reserve, only deletions are accepted. With less than the floor, nothing is
+# With less room than the reserve, the program may refuse what takes room. With less than the floor, nothing is
 # written, so that everything accepted before still fits. There is a warning long before. On a small
 # disk each of these is a share of the whole: in a container, /dev/shm has 64 MiB.
 DISK_WARNING_BYTES: Final = 256 * 1024 * 1024
@@ -61,7 +61,9 @@ class DiskHealth:
         """Which writes are refused while the cluster has this ``room``; "" if none is."""
         if room is Room.PLENTY:
             return ""
-        what = "all but deletions" if room is Room.SHORT else "all writes"
+        what = self._machine.refused_when_short if room is Room.SHORT else "all writes"
+        if not what:
+            return ""
         where = "a majority's disks are" if self.room < room else "the disk is"
         return f"{where} almost full: {what} are refused until there is room"
 

@@ -7,11 +7,10 @@ nothing. Only a restart finds out what is there.
 Rule 3: bytes that were written are never changed. If an entry's index is in the log already, the
 new entry replaces the old one and everything after it. So the later one of two records counts.
 Rule 4: behind the last record a file holds nothing but zeros. They mark its clean end.
-Rule 5: the data of a large entry may be on the disk before the entry is (``write_ahead``), so that
-no other entry has to wait for it. Its file becomes a segment when the entry comes.
-Rule 6: entries leave the log at its front in whole segments, the oldest first (``drop_before``), or
+Rule 5: entries leave the log at its front in whole segments, the oldest first (``drop_before``), or
 all at once (``reset``). If a crash interrupts that, the files that are left are still a whole log.
-With ``keep_dropped`` the segments of ``drop_before`` only get another name: see ``raft/kept_log.py``.
+With ``keep_dropped`` the segments of ``drop_before`` only get another name, for programs that want
+to read the past.
 
 A data directory, and what is in its files (integers big-endian, numbers in names hexadecimal):
 
@@ -19,23 +18,20 @@ A data directory, and what is in its files (integers big-endian, numbers in name
     lock                                flock'ed by the process that uses it, and holds its pid
     log-<sequence>-<first index>.seg    a segment: file header, record, record, ..., zeros
     log-....seg.torn                    the last torn tail that was cut from this segment
-    log-<sequence>-<first>-<end>.kept   a segment that has left the log, and is kept for restores: its
+    log-<sequence>-<first>-<end>.kept   a segment that has left the log, and is kept: its
                                         entries from the first to before the end
-    ahead-<number>.tmp                  a segment to be: data of an entry that is yet to come
     record                              header (length, kind, two CRC32), payload: one batch;
                                         the header never crosses a sector's border
     payload                             the hard state, if it changed; ``raft/entries.py``
 
 One thread at a time appends, saves the identity or closes: the one that holds the core's Ready. Any
-thread reads. Read on in ``raft/disk_recovery.py`` (opening), ``raft/disk_format.py`` (bytes) and
-docs/adr/0003 (why not a database).
+thread reads. Read on in ``raft/disk_recovery.py`` (opening) and ``raft/disk_format.py`` (bytes).
 """
 
 from __future__ import annotations
 
 import errno
 import fcntl
-import itertools
 import logging
 import os
 import struct
@@ -64,7 +60,6 @@ from raft.disk_format import (
     RECORD_BYTES_MAX,
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
-    CorruptLogError,
     DataDirLockedError,
     SegmentHeader,
     decode_identity,
@@ -72,13 +67,13 @@ from raft.disk_format import (
     decode_record_header,
     encode_identity,
     encode_record,
-    encode_record_start,
     encode_segment_header,
     kept_path,
     record_start,
+    unreadable,
 )
 from raft.disk_recovery import Recovery, Segment, copy_of_torn
-from raft.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState, encode_entries, encode_entry_header
+from raft.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState, encode_entries
 from raft.membership import Identity, Membership
 
 # A write that reaches beyond the file's zeros adds new ones, up to a multiple of this. Writing over
@@ -88,7 +83,6 @@ _ZEROS_BYTES = 256 << 10
 # A reader has to take in whole records, however few entries it wants. So a longer batch becomes
 # several.
 _BATCH_BYTES_MAX = 4 << 20
-_AHEAD_START = SEGMENT_HEADER_BYTES + RECORD_HEADER_BYTES + ENTRY_OVERHEAD_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,12 +129,6 @@ class ReplicationLog:
             log_once(logging.INFO, f"writes to the log in {directory} are synced by {way}")
         # Set while the disk is being changed, and for good if that fails (Rule 2).
         self._broken = False
-        # Large data that is on the disk before its entry, by the id() of the data. Whoever made the
-        # file keeps the data alive until it drops it, so an id can't stand for something else
-        # meanwhile. A file belongs to whoever takes it out of here: the append that needs it, or
-        # ``drop``.
-        self._ahead: dict[int, Segment] = {}
-        self._ahead_numbers = itertools.count()
         # By sequence, in their order. Any thread may look; records are appended to the last.
         self._segments: dict[int, Segment] = {}
 
@@ -227,7 +215,7 @@ class ReplicationLog:
         after the log's last.
 
         Raises DiskRefusesError: the same may be appended again, and is then written anew from its
-        beginning. Any other OSError is fatal to the process: only a restart finds out what is on
+        beginning. Any other OSError is fatal to the node: only a restart finds out what is on
         the disk.
         """
         if hard_state is None and not entries:
@@ -267,13 +255,6 @@ class ReplicationLog:
         last.was_refused = self._broken = False
 
     def _append_record(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        if self._ahead and len(entries) == 1:
-            ahead = self._ahead.pop(id(entries[0].data), None)
-            if ahead is not None:
-                if hard_state is not None:
-                    self._append_record(hard_state, ())
-                self._append_ahead(ahead, entries[0])
-                return
         data = encode_entries(entries)
         self._begin_change()
         first = entries[0].index if entries else self.last_index + 1
@@ -451,41 +432,6 @@ class ReplicationLog:
                 return segment.path
         return None
 
-    # ---- Large data ahead of its entry ---------------------------------------------------------
-
-    def write_ahead(self) -> DataAhead:
-        """Begin to write the data of a large entry to come. From any thread. Raises OSError."""
-        path = self._directory / f"ahead-{next(self._ahead_numbers)}.tmp"
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-        segment = Segment(path, fd, 0)
-        segment.records_end = _AHEAD_START
-        return DataAhead(self, segment)
-
-    def _append_ahead(self, segment: Segment, entry: Entry) -> None:
-        """Make the file that has the entry's data the last segment, with this one record."""
-        self._begin_change()
-        sequence, base_term = self._last_sequence + 1, self.term_at(entry.index - 1)
-        hard_state = self._index.hard_state
-        header = SegmentHeader(sequence, False, entry.index, base_term, hard_state)
-        start = encode_record_start(encode_entry_header(entry), entry.data)
-        path = self._segment_path(sequence, entry.index)
-        try:
-            self._write_durably(segment.fd, encode_segment_header(header) + start, 0)
-            with refusals_told_apart:
-                self._disk.rename(segment.path, path)
-        except DiskRefusesError:
-            self._disk.unlink(segment.path)  # the next attempt writes the entry as usual
-            raise
-        self._sync_directory()
-        self._broken = False
-
-        segment.path, segment.first_index = path, entry.index
-        segment.size_bytes = segment.records_end
-        self._segments[sequence] = segment
-        self._last_sequence = sequence
-        size_bytes = segment.records_end - SEGMENT_HEADER_BYTES
-        self._index.add(hard_state, [entry], sequence, SEGMENT_HEADER_BYTES, size_bytes)
-
     # ---- Changing the disk ---------------------------------------------------------------------
 
     @property
@@ -561,32 +507,6 @@ class ReplicationLog:
         self._opened_directory.sync(self._disk.fsync)
 
 
-class DataAhead:
-    """The data of a large entry on its way to the disk. One thread at a time uses it."""
-
-    def __init__(self, log: ReplicationLog, segment: Segment) -> None:
-        self._log = log
-        self._segment = segment
-        self._data = b""  # once it is complete
-
-    def write(self, part: bytes) -> None:
-        """Make the next part durable. Raises OSError: then ``drop`` it."""
-        segment = self._segment
-        self._log._write_durably(segment.fd, part, segment.records_end)
-        segment.records_end += len(part)
-
-    def complete(self, data: bytes) -> None:
-        """All parts are written. An entry with this very object only needs its header now."""
-        assert self._segment.records_end == _AHEAD_START + len(data)
-        self._data = data
-        self._log._ahead[id(data)] = self._segment
-
-    def drop(self) -> None:
-        """Remove the file, unless it has become a part of the log."""
-        if not self._data or self._log._ahead.pop(id(self._data), None) is not None:
-            self._segment.path.unlink(missing_ok=True)
-
-
 def _decode_batch(path: Path, buffer: bytes, base: int, offset: int) -> list[Entry]:
     """The entries of the record at ``offset``; ``buffer`` holds the file from ``base`` on."""
     at = offset - base
@@ -600,4 +520,4 @@ def _decode_batch(path: Path, buffer: bytes, base: int, offset: int) -> list[Ent
             raise ValueError("a record has a wrong checksum")
         return decode_payload(kind, payload)[1]
     except (ValueError, struct.error) as error:
-        raise CorruptLogError(path, offset, str(error)) from error
+        raise unreadable(path, offset, error) from error

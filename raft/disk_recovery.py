@@ -27,6 +27,7 @@ from raft.disk_format import (
     decode_segment_header,
     is_cut_short,
     scan,
+    unreadable,
 )
 from raft.disk_index import DiskIndex
 from raft.entries import EntryKind
@@ -74,7 +75,7 @@ class Recovery:
         # Segments that don't count any more, because the log began anew.
         self.hidden: list[Path] = []
 
-        for path in directory.glob("ahead-*.tmp"):
+        for path in directory.glob("ahead-*.tmp"):  # which versions up to 0.5.0 may leave
             disk.unlink(path)
         headers = self._open_segments()
         for header in headers:
@@ -182,7 +183,7 @@ class Recovery:
                 if entry.kind is EntryKind.MEMBERSHIP
             ]
         except ValueError as error:
-            raise CorruptLogError(path, offset, str(error)) from error
+            raise unreadable(path, offset, error) from error
         if self._identity is None:
             raise self._no_identity()
         size_bytes = RECORD_HEADER_BYTES + len(payload)

@@ -8,7 +8,7 @@ peers. Another thread writes the log, and then sends what had to wait for the di
 Rule 1: hold the lock for work in memory only, and to wake others. Work that takes longer, or another
 lock, goes into ``calls``, which the loop makes without it.
 Rule 2: whoever releases the lock and takes it again looks at role and term again.
-Rule 3: a thread that fails ends the process. A node without its timer, say, would be worse than a
+Rule 3: a thread that fails ends the node. A node without its timer, say, would be worse than a
 dead one, because the others count on it.
 
 Lock order, outermost first: a link's sending lock; this lock; the locks inside a link or another
@@ -40,6 +40,7 @@ from raft.loop import Loop, soonest
 from raft.machine import StateMachine
 from raft.membership import Identity, MemberId, Membership, Snapshot
 from raft.messages import Message, SnapshotChunk, SnapshotOutcome
+from raft.pieces import Pieces
 from raft.reads import Lease
 from raft.ready import Ready, Role
 from raft.replicator import Replicator
@@ -104,8 +105,7 @@ class Driver:
         self.links = links
         self.stopping = False
         self.leader_changes = 0  # that this node has seen
-        # Notified when another node leads, when this one may begin to serve, and when a large value
-        # has moved on: whoever waits for a leader, or for a majority to hold a value, looks again.
+        # Notified when another node leads, and when this one may begin to serve.
         self.leader_changed = threading.Condition(self.lock)
         # The leader's commit index, and when it was last seen to move.
         self._commit_index, self._committed_s = 0, 0.0
@@ -114,6 +114,7 @@ class Driver:
             config.lease_reads, config.election_timeout_min_s, lambda: steady_ms() / 1000
         )
         self.audit = StateAudit(identity.member_id)
+        self.pieces = Pieces()
         self.cluster_clock = ClusterClock(
             identity.member_id, machine.last_stamp_ms, machine.clock_offset_ms
         )
@@ -177,6 +178,10 @@ class Driver:
             return 0
         return soonest(next_s, program_s)
 
+    def last_turn(self) -> None:
+        """In the place of ``turn`` after a fault, when the core can't be trusted: tell those who wait."""
+        self._make_calls()
+
     def _make_calls(self) -> bool:
         """Make the calls that have gathered; False: there are none."""
         if not self.calls:
@@ -202,14 +207,13 @@ class Driver:
     def follow_locked(self) -> None:
         """After each change of the core, before the lock is let go of: see who may go on, or must end."""
         core = self.core
-        self.lease.follow(core.followers)  # before the messages of a new round leave
-        for read_index, readers in core.reads.take():
-            self.callers.confirmed(read_index, readers)  # type: ignore[arg-type]
+        self.lease.follow(core.leadership)  # before the messages of a new round leave
         if core.membership is not self._seen_membership:
             self._follow_membership_locked()
         if (core.role, core.term, core.leader_id) != self._seen:
             self._follow_role_locked()
-        if (question := self.callers.follower_reads.next_question()) is not None:
+        self.callers.answer_reads()
+        if (question := self.callers.questions.next_question()) is not None:
             self.links.put([question])
 
     def _follow_role_locked(self) -> None:
@@ -229,7 +233,6 @@ class Driver:
         self.callers.leader_changed(has_stepped_down=has_stepped_down)
         if has_stepped_down:
             self.calls.append(self._on_step_down)
-            self.replicator.payloads.clear()
         self.keeper.lead(core.term if core.role is Role.LEADER else 0)
         leader = core.leader
         name = leader.node_id if leader else core.leader_id
@@ -293,7 +296,7 @@ class Driver:
 
     @property
     def is_suspect(self) -> bool:
-        return bool(self.audit.trouble)
+        return bool(self.audit.trouble) or self.applier.is_aborted
 
     @property
     def applied_index(self) -> int:
@@ -313,7 +316,7 @@ class Driver:
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
         with self.changing:
-            self.core.followers.snapshot_ended(member_id, index)
+            self.core.leadership.snapshot_ended(member_id, index)
 
     def post(self, message: Message) -> None:
         with self.lock:

@@ -23,6 +23,29 @@ class EntryKind(IntEnum):
     NOOP = 1  # the first entry of each term (thesis 6.4, step 1)
     MEMBERSHIP = 2  # Membership.encode()
     MARK = 3  # whose the commands are that follow (``raft/forwarding.py``)
+    PART = 4  # of a long command (``raft/parts.py``)
+    PROTOCOL = 5  # in decimal digits: all members speak it (``raft/state.py``)
+
+
+class Part(bytes):
+    """The data of an entry of that kind. It is proposed among commands, so its type tells it from them."""
+
+    kind = EntryKind.PART
+
+
+class AgreedProtocol(bytes):
+    """The same for the kind PROTOCOL."""
+
+    kind = EntryKind.PROTOCOL
+
+
+def kind_of(data: bytes, usual: EntryKind = EntryKind.COMMAND) -> EntryKind:
+    """The kind of the entry for this data."""
+    return getattr(data, "kind", usual)
+
+
+class UnknownKindError(ValueError):
+    """An entry is of a kind that only a later version knows."""
 
 
 class Entry(NamedTuple):
@@ -59,11 +82,6 @@ def encode_entries(entries: Sequence[Entry]) -> bytes:
     return b"".join(parts)
 
 
-def encode_entry_header(entry: Entry) -> bytes:
-    """The header that ``encode_entries`` puts before the entry's data."""
-    return _ENTRY_HEADER.pack(entry.index, entry.term, entry.kind, len(entry.data))
-
-
 def decode_entries(buffer: bytes, offset: int = 0) -> list[Entry]:
     """The inverse of ``encode_entries``, from ``offset`` to the end.
 
@@ -80,7 +98,7 @@ def decode_entries(buffer: bytes, offset: int = 0) -> list[Entry]:
         if end - offset < length:
             raise ValueError(f"entry {index} is cut short")
         if kind >= len(_KINDS):
-            raise ValueError(f"entry {index} is of the unknown kind {kind}")
+            raise UnknownKindError(f"entry {index} is of the unknown kind {kind}")
         entries.append(Entry(index, term, _KINDS[kind], bytes(buffer[offset : offset + length])))
         offset += length
     return entries

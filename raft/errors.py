@@ -45,11 +45,15 @@ class OutdatedError(RaftError):
 
 
 class TooLargeError(RaftError):
-    """No message to another node could hold this command."""
+    """The command is longer than any may be."""
 
 
 class NoSpaceError(RaftError):
     """A disk is (almost) full: free some space."""
+
+
+class FailedError(RaftError):
+    """A fault has ended this node; it is the ``__cause__``. The others go on."""
 
 
 class OutcomeUnknownError(RaftError):

@@ -63,8 +63,10 @@ class Fitness:
     def _follow_room_locked(self) -> None:
         core, callers = self._core, self._driver.callers
         refused = callers.room_trouble
-        if core.transfer_target is None:  # else writes are held, and the next leader has room
-            callers.room = core.followers.room(core.room) if core.role is Role.LEADER else core.room
+        if core.leadership.heir is None:  # else writes are held, and the next leader has room
+            callers.room = (
+                core.leadership.room(core.room) if core.role is Role.LEADER else core.room
+            )
         if (refuses := callers.room_trouble) != refused and core.role is Role.LEADER:
             callers.tell_room()
             self._say(logging.WARNING, refuses or "there is room again: writes are taken")
@@ -72,8 +74,8 @@ class Fitness:
     def _relieve_locked(self) -> None:
         """If this leader's disk is almost full, let a voter lead whose disk has room."""
         core = self._core
-        heir = core.followers.heir_with_room(core.room)
-        if heir is None or core.transfer_target or time.monotonic() < self._relief_due_s:
+        heir = core.leadership.heir_with_room(core.room)
+        if heir is None or core.leadership.heir or time.monotonic() < self._relief_due_s:
             return
         try:
             core.transfer_to(heir, unfit=self._driver.outdated_locked())

@@ -28,8 +28,7 @@ No I/O: ``raft/driver.py`` sends the questions.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from raft.core import RaftCore
 from raft.messages import ReadIndexReply, ReadIndexRequest
@@ -37,11 +36,9 @@ from raft.messages import ReadIndexReply, ReadIndexRequest
 # After this time without an answer, a question is sent again.
 ASK_AGAIN_TICKS: Final = 10
 
-Reader = TypeVar("Reader")
 
-
-class FollowerReads(Generic[Reader]):
-    """The reads of a follower that wait for an answer of the leader."""
+class Questions:
+    """What this follower asks its leader for the reads that wait."""
 
     def __init__(self, core: RaftCore, last_number: int) -> None:
         """``last_number`` is random, so that no answer to an earlier run of this server fits."""
@@ -49,19 +46,13 @@ class FollowerReads(Generic[Reader]):
         self._number = last_number
         self._question: ReadIndexRequest | None = None  # the one that is under way
         self._silent_ticks = 0  # since it was sent
-        self._asked: list[Reader] = []  # the reads that it is for
-        self._waiting: list[Reader] = []  # for the next question
-        self._needs_stamp = False  # the next question
+        self._is_wanted = self._needs_stamp = False  # the next question
 
-    def add(self, reader: Reader, *, needs_stamp: bool = False) -> None:
-        """This read waits for the next question."""
-        self._waiting.append(reader)
+    def want(self, *, needs_stamp: bool = False) -> int:
+        """A read has arrived. Returns the number of the question that it has to wait for: the next."""
+        self._is_wanted = True
         self._needs_stamp = self._needs_stamp or needs_stamp
-
-    def take_waiting(self) -> Sequence[Reader]:
-        """The reads that wait for the next question, which will not be for them."""
-        waiting, self._waiting, self._needs_stamp = self._waiting, [], False
-        return waiting
+        return self._number + 1
 
     def tick(self, ticks: int) -> None:
         """Time has passed."""
@@ -72,7 +63,7 @@ class FollowerReads(Generic[Reader]):
         core = self._core
         if self._question is None:
             # The term has to be on disk: the leader counts on it that this server has reached it.
-            if not (self._waiting and core.may_answer_at_once):
+            if not (self._is_wanted and core.may_answer_at_once):
                 return None
             if core.leader_id in (None, core.member_id):  # the second may not answer yet
                 return None
@@ -80,24 +71,23 @@ class FollowerReads(Generic[Reader]):
             self._question = ReadIndexRequest(
                 core.member_id, core.leader_id, core.term, self._number, self._needs_stamp
             )
-            self._asked, self._waiting, self._needs_stamp = self._waiting, [], False
+            self._is_wanted = self._needs_stamp = False
         elif self._silent_ticks < ASK_AGAIN_TICKS:
             return None
         self._silent_ticks = 0
         return self._question
 
-    def take_answered(self, reply: ReadIndexReply) -> Sequence[Reader]:
-        """The reads that this answer is for: they may read once ``read_index`` is applied."""
+    def is_answered(self, reply: ReadIndexReply) -> bool:
+        """Whether this answers the question that is under way. Then the next one may be asked."""
         question = self._question
         if question is None or (reply.term, reply.number) != (question.term, question.number):
-            return ()
+            return False
         if question.term != self._core.term:
-            return ()  # the term has just changed, and ``clear`` is about to be called
+            return False  # the term has just changed, and ``clear`` is about to be called
         self._question = None
-        asked, self._asked = self._asked, []
-        return asked
+        return True
 
     def clear(self) -> None:
-        """The term or the leader has changed. The driver begins these reads anew."""
+        """The term or the leader has changed. The driver begins all reads anew."""
         self._question = None
-        self._asked, self._waiting, self._needs_stamp = [], [], False
+        self._is_wanted = self._needs_stamp = False

@@ -129,7 +129,7 @@ class Forwarding:
         has_no_space, self._has_no_space = self._has_no_space, False
         if not has_no_space:
             return ()
-        error = NoSpaceError("the primary's disk is full: free some space")
+        error = NoSpaceError("the leader's disk is full: free some space")
         return self._writes.refuse(error, math.inf)
 
 

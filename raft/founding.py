@@ -14,7 +14,7 @@ from raft.config import NodeConfig
 from raft.core import RaftCore
 from raft.disk_format import DataDirError
 from raft.disk_log import Recovered, ReplicationLog
-from raft.entries import Entry, EntryKind, HardState
+from raft.entries import Entry, EntryKind, HardState, kind_of
 from raft.log import RaftLog
 from raft.membership import Member, MemberId, Membership, Snapshot
 
@@ -46,7 +46,7 @@ def found_cluster(disk: ReplicationLog, founder: Member, commands: Sequence[byte
     term = max(1, disk.hard_state.term)
     membership = Membership((founder,)).encode()
     contents = [(EntryKind.MEMBERSHIP, membership)]
-    contents += [(EntryKind.COMMAND, command) for command in commands]
+    contents += [(kind_of(command), command) for command in commands]
     first = disk.last_index + 1
     entries = [Entry(first + i, term, *content) for i, content in enumerate(contents)]
     disk.append(HardState(term, None), entries)  # all or nothing

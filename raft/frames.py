@@ -22,7 +22,8 @@ from itertools import accumulate, pairwise
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from raft.entries import DATA_BYTES_MAX, Entry, EntryKind, decode_entries, encode_entries
+from raft import parts
+from raft.entries import DATA_BYTES_MAX, Entry, EntryKind, Part, decode_entries, encode_entries
 from raft.membership import MemberId, Membership
 from raft.messages import (
     DIGEST_BYTES,
@@ -51,6 +52,7 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from raft.version import UNTOLD_PROTOCOL_MAX
 
 FORMAT_VERSION: Final = 3
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + (1 << 20)  # the largest entry, and what stands around it
@@ -143,8 +145,9 @@ _FRAME_BYTES_MIN = _HEADER.size + _CHECKSUM.size
 _IDS = slice(6, _HEADER.size)  # where the three ids stand in a frame
 
 # boot_id, lease_reads, peer_port, length of host. Then host, node_id, a NUL, and the program's
-# level and version, the number and the proof, with blanks between them. A program of level 1 sends
-# no NUL, and takes everything after the host for the name.
+# level and version, the number, the proof and the protocol, with blanks between them. The first program
+# sends no NUL, and takes everything after the host for the name. Others before protocol 7 end with the
+# proof, and skip what follows it.
 _HELLO = struct.Struct(">8s?HB")
 _REFUSED = struct.Struct(">8s")  # boot_id; reason follows
 _APPEND_ENTRIES = struct.Struct(">QQQQQ")  # all its numbers; encode_entries() follows
@@ -155,6 +158,7 @@ _PAYLOAD_PIECE = struct.Struct(f">Q{DIGEST_BYTES}sQQ")  # all but the data, whic
 _NOTICE = struct.Struct(">Q")  # the term; the data follows
 # Term, boot, stream, number, basis, how many commands there are. The length of each and the commands follow.
 _PROPOSAL = struct.Struct(">QQQQQI")
+_IS_PART: Final = 1 << 31  # added to such a length
 _piece_numbers = attrgetter("term", "digest", "size_bytes", "offset")
 
 
@@ -252,7 +256,8 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
     if isinstance(message, Proposal):
         commands = message.commands
         numbers = _PROPOSAL.pack(*message[2:6], message.basis, len(commands))
-        sizes = struct.pack(f">{len(commands)}I", *map(len, commands))
+        lengths = [len(each) | _IS_PART * (type(each) is Part) for each in commands]
+        sizes = struct.pack(f">{len(commands)}I", *lengths)
         return _seal(FrameType.PROPOSAL, ids, numbers + sizes, b"".join(commands))
     body = _BODY_BY_CLASS[type(message)]
     return _seal(body.frame_type, ids, body.layout.pack(*message[2:]))
@@ -379,12 +384,20 @@ def _decode_proposal(frame: bytes, sender: MemberId, to: MemberId) -> Proposal:
     """Raises ValueError or struct.error."""
     *numbers, basis, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
     at = _HEADER.size + _PROPOSAL.size
-    sizes = struct.unpack_from(f">{count}I", frame, at)
-    ends = [*accumulate(sizes, initial=at + 4 * count)]
+    lengths = struct.unpack_from(f">{count}I", frame, at)
+    ends = [*accumulate([each & ~_IS_PART for each in lengths], initial=at + 4 * count)]
     if ends[-1] != len(frame):
-        raise ValueError(f"commands of {sum(sizes)} bytes do not fit")
-    commands = tuple(frame[begin:end] for begin, end in pairwise(ends))
+        raise ValueError(f"commands of {ends[-1] - ends[0]} bytes do not fit")
+    commands = tuple(
+        _part(frame[begin:end]) if length & _IS_PART else frame[begin:end]
+        for length, (begin, end) in zip(lengths, pairwise(ends), strict=True)
+    )
     return Proposal._make((sender, to, *numbers, commands, basis))
+
+
+def _part(data: bytes) -> Part:
+    parts.check(data)
+    return Part(data)
 
 
 def _check_entries(
@@ -400,6 +413,10 @@ def _check_entries(
         prev_term = entry.term
         if entry.kind is EntryKind.MEMBERSHIP:
             Membership.decode(entry.data)
+        elif entry.kind is EntryKind.PART:
+            parts.check(entry.data)
+        elif entry.kind is EntryKind.PROTOCOL:
+            int(entry.data)
     if prev_term > leader_term:
         raise ValueError(f"an entry of term {prev_term} from a leader of term {leader_term}")
 
@@ -410,8 +427,9 @@ def encode_handshake(message: Hello | Refused) -> bytes:
     if isinstance(message, Hello):
         host = message.host.encode()[:255]  # a DNS name is no longer
         body = _HELLO.pack(boot_id, message.lease_reads, message.peer_port, len(host))
-        told = (message.program.level, message.program.version, message.number, message.proof)
-        program = f"\0{' '.join(map(str, told))}".rstrip().encode()
+        level, version, protocol = message.program
+        word = version.replace(" ", "_")
+        program = f"\0{level} {word} {message.number} {message.proof} {protocol}".encode()
         name = message.node_id.replace("\0", "?").encode()[
             : TEXT_BYTES_MAX - len(host) - len(program)
         ]
@@ -475,12 +493,17 @@ def decode_handshake(data: bytes) -> Hello | Refused:
 def _program(text: bytes) -> tuple[Program, str, str]:
     """The program that a Hello names, its number and its proof.
 
-    If it names no program, or something odd, it is of level 1.
+    If it names no program, or something odd, it is the first.
     """
-    level, version, number, proof = (*_printable(text).split(" "), "", "", "")[:4]
-    if not (level.isascii() and level.isdigit()) or len(level) > 9:
+    level, version, number, proof, protocol = (*_printable(text).split(" "), *[""] * 4)[:5]
+    if not _is_number(level):
         return FIRST_PROGRAM, "", ""
-    return Program(int(level), version), number, proof
+    speaks = int(protocol) if _is_number(protocol) else min(int(level), UNTOLD_PROTOCOL_MAX)
+    return Program(int(level), version, speaks), number, proof
+
+
+def _is_number(word: str) -> bool:
+    return word.isascii() and word.isdigit() and len(word) <= 9
 
 
 def _printable(text: bytes) -> str:

@@ -1,4 +1,4 @@
-"""Ends the process if a part that it needs fails."""
+"""Tells of a fault in a part without which the node can't go on."""
 
 from __future__ import annotations
 

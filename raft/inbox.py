@@ -2,7 +2,7 @@
 
 The listener (``raft/listener.py``) calls this on the thread ``raft-loop``, the links
 (``raft/links.py``) on ``raft-peer-NAME``. Most messages are the core's. A few are for others:
-pieces of a state or of a large value, what time it is, and hashes of states.
+chunks of a state, proposals and reads of followers, what time it is, and hashes of states.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raft.disk_log import ReplicationLog
 from raft.driver import Driver
 from raft.errors import RaftError
 from raft.frames import FrameError, Hello
@@ -31,7 +30,6 @@ from raft.messages import (
     Notice,
     PayloadPiece,
     PayloadReply,
-    Program,
     Proposal,
     ProposalReply,
     ReadIndexReply,
@@ -40,7 +38,6 @@ from raft.messages import (
     SnapshotChunk,
     SnapshotReply,
 )
-from raft.payloads import PayloadKeeper
 from raft.ready import Role
 from raft.waiting import Pending
 
@@ -55,14 +52,11 @@ _NOT_FOR_THE_CORE: Final = {
 class Inbox:
     """Takes in what comes from the peers."""
 
-    def __init__(
-        self, driver: Driver, disk: ReplicationLog, on_notice: Callable[[bytes], None]
-    ) -> None:
+    def __init__(self, driver: Driver, on_notice: Callable[[bytes], None]) -> None:
         self._driver = driver
         self._core = driver.core
         self._links = driver.links
         self._on_notice = on_notice
-        self.received = PayloadKeeper(disk, self._answer_payload)
         self._told_alive_s = 0.0  # when the leader was last told that this node lives
 
     @property
@@ -78,12 +72,11 @@ class Inbox:
         with self._driver.changing:
             self._links.connected[hello.sender] = hello.boot_id
             self._links.programs[hello.sender] = hello.program
-            self._note_level_locked(hello.sender, hello.program)
             # This node may not know the peer as a member: the leader may be new, or this node. The
             # peer must get its answers all the same.
             self._driver.calls.append(self._links.to(peer))
             # Answers on the peer's old connection may be lost, so begin anew.
-            self._core.followers.link_up(hello.sender)
+            self._core.leadership.link_up(hello.sender)
         self._driver.keeper.resend(hello.sender)
 
     def on_disconnected(self, member_id: MemberId) -> None:
@@ -98,10 +91,9 @@ class Inbox:
             self._links.dead.discard(member_id)
             if (link := self._links.get(member_id)) is not None:
                 self._links.programs[member_id] = link.program
-                self._note_level_locked(member_id, link.program)
             # The time first, so that a candidate that has just started knows it before it wins.
             self._driver.tell_time_locked([member_id])
-            self._core.followers.link_up(member_id)
+            self._core.leadership.link_up(member_id)
             if member_id == self._core.leader_id:
                 self._driver.callers.forwarding.ask()
         self._driver.keeper.resend(member_id)
@@ -111,14 +103,6 @@ class Inbox:
         with self._driver.changing:
             self._links.dead.add(member_id)
             self._weigh_death_locked(member_id)
-
-    def _note_level_locked(self, member_id: MemberId, program: Program) -> None:
-        """A connection is new, so the peer may run another program than before."""
-        if program.is_first:
-            self._core.followers.take_payloads.discard(member_id)
-        else:
-            self._core.followers.take_payloads.add(member_id)
-        self._driver.replicator.payloads.lose(member_id)
 
     def _weigh_death_locked(self, member_id: MemberId) -> None:
         if self._links.is_gone(member_id):
@@ -177,11 +161,8 @@ class Inbox:
             case SnapshotReply():
                 keeper.moves.put(partial(keeper.on_reply, message))
             case PayloadPiece() if message.sender == self._core.leader_id:
-                self.received.take(message)
-                self._answer_payload_locked(message.digest, self.received.progress(message.digest))
-            case PayloadReply():
-                self._driver.replicator.on_payload_reply_locked(message)
-                self._driver.leader_changed.notify_all()
+                received_bytes = self._driver.pieces.take(message, time.monotonic())
+                self._answer_payload_locked(message.digest, received_bytes)
 
     def _take_report_locked(self, report: HashReport) -> None:
         """A hash of another node's state, or the verdict on this one's."""
@@ -221,14 +202,14 @@ class Inbox:
                 )
             )
 
-    # ---- Large values, the follower's side (see ``raft/pieces.py``) ----------------------------
+    # ---- Long messages, and the pieces of older leaders (see ``raft/pieces.py``) ---------------
 
-    def on_part(self, member_id: MemberId) -> None:
-        """A part of a long message has come from this peer, which is a sign of life already."""
+    def on_bytes(self, member_id: MemberId) -> None:
+        """Some of a long message has come from this peer, which is a sign of life already."""
         with self._driver.changing:
-            # A leader of an older program can't learn that this node lives, and soon steps down.
+            # A leader of the first protocol can't learn that this node lives, and soon steps down.
             # So it is not waited for.
-            if member_id in self._core.followers.take_payloads and self._core.hear_part(member_id):
+            if not self._links.program_of(member_id).is_first and self._core.hear_bytes(member_id):
                 self._say_alive_locked()
 
     def _say_alive_locked(self) -> None:
@@ -238,20 +219,15 @@ class Inbox:
         """
         if time.monotonic() >= self._told_alive_s + self._driver.config.heartbeat_interval_s:
             self._told_alive_s = time.monotonic()
-            self._answer_payload_locked(NO_PAYLOAD, (0, 0))
+            self._answer_payload_locked(NO_PAYLOAD, 0)
 
-    def _answer_payload(self, digest: bytes) -> None:
-        """More of this value is on the disk. Thread ``payload-writer``."""
-        with self._driver.changing:
-            self._answer_payload_locked(digest, self.received.progress(digest))
-
-    def _answer_payload_locked(self, digest: bytes, progress: tuple[int, int]) -> None:
-        """Tell the leader how much of this value is here."""
+    def _answer_payload_locked(self, digest: bytes, size_bytes: int) -> None:
+        """Tell the leader how much of this data is here."""
         core = self._core
         # No answer may leave before the term is on the disk. The leader asks again.
         if core.leader_id not in (None, core.member_id) and core.may_answer_at_once:
-            reply = PayloadReply(core.member_id, core.leader_id, core.term, digest, *progress)
-            self._links.put([reply])
+            ids = core.member_id, core.leader_id, core.term
+            self._links.put([PayloadReply(*ids, digest, size_bytes, size_bytes)])
 
     def _resolved_locked(self, reference: AppendReference) -> AppendEntries:
         """The append that this stands for, with its data.
@@ -259,8 +235,8 @@ class Inbox:
         If the data is no longer held, only a sign of life is left of the append, and the leader is
         told to send the data again.
         """
-        data = self.received.get(reference.digest)
+        data = self._driver.pieces.get(reference.digest, time.monotonic())
         if data is not None:
             return reference.resolved(data)
-        self._answer_payload_locked(reference.digest, (0, 0))
+        self._answer_payload_locked(reference.digest, 0)
         return reference.without_entry()

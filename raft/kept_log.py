@@ -1,4 +1,4 @@
-"""All that members of a cluster have kept of their logs, for a restore.
+"""All that members of a cluster have kept of their logs, for a program that looks into the past.
 
 A log drops its oldest segments when a saved state covers them. With ``keep_dropped`` they stay in the
 directory under another name. Any process may read all of them, while the member goes on writing.
@@ -28,6 +28,7 @@ from raft.disk_format import (
     decode_segment_header,
     is_cut_short,
     scan,
+    unreadable,
 )
 from raft.entries import Entry
 
@@ -181,7 +182,7 @@ def _read(path: Path) -> list[Entry]:
                 try:
                     _, batch = decode_payload(kind, payload)
                 except ValueError as error:
-                    raise CorruptLogError(path, offset, str(error)) from error
+                    raise unreadable(path, offset, error) from error
                 if batch and entries:
                     del entries[batch[0].index - entries[0].index :]
                 entries += batch

@@ -15,41 +15,41 @@ The leader asks ``due_change`` at every tick at which the membership may change.
 
 from __future__ import annotations
 
-from raft.followers import Followers, Progress
+from raft.leadership import Leadership, Progress
 from raft.membership import Member, Membership
 
 
-def due_change(followers: Followers) -> Membership | None:
+def due_change(leadership: Leadership) -> Membership | None:
     """The membership in which one learner has its vote, or is dropped; None if nothing is due."""
-    membership = followers.membership
+    membership = leadership.membership
     for member in membership.members:
-        progress = followers.progress.get(member.member_id)
+        progress = leadership.progress.get(member.member_id)
         if progress is None or member.voter or member.stays_learner:
             continue
-        if _has_caught_up(followers, progress):
+        if _has_caught_up(leadership, progress):
             return membership.with_member(member._replace(voter=True))
-        if why := _hopeless(followers, member, progress):
-            followers.notices.append(f"learner {member.node_id} is dropped: {why}")
+        if why := _hopeless(leadership, member, progress):
+            leadership.notices.append(f"learner {member.node_id} is dropped: {why}")
             return membership.without_member(member.member_id)
     return None
 
 
-def _has_caught_up(followers: Followers, progress: Progress) -> bool:
+def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
     """Whether its round took less than a timeout. If it took longer, the next round begins."""
     if progress.match_index < progress.catch_up_index or not progress.match_index:
         return False
     # It must also have answered just now: a dead voter would only make majorities harder to get.
     oldest = min(progress.catch_up_since_ticks, progress.heard_ticks)
-    if oldest > followers.now_ticks - followers.config.election_ticks_min:
+    if oldest > leadership.now_ticks - leadership.config.election_ticks_min:
         return True
-    progress.catch_up_index = followers.log.last_index
-    progress.catch_up_since_ticks = followers.now_ticks
+    progress.catch_up_index = leadership.log.last_index
+    progress.catch_up_since_ticks = leadership.now_ticks
     return False
 
 
-def _hopeless(followers: Followers, member: Member, progress: Progress) -> str:
+def _hopeless(leadership: Leadership, member: Member, progress: Progress) -> str:
     """Why nobody should wait for this learner any longer; "" if it still has time."""
-    now_ticks, config = followers.now_ticks, followers.config
+    now_ticks, config = leadership.now_ticks, leadership.config
     if progress.heard_ticks <= now_ticks - config.learner_ticks_max:
         # Most often its address was mistyped. It does no harm, but nobody else can have its name.
         return (

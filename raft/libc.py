@@ -2,7 +2,7 @@
 
 Python releases the interpreter's lock around each call of socket.send and socket.recv, and then
 has to queue for it again behind all other threads. For a call that can't block, that costs far
-more than the call itself. So these call the C library with the lock held (docs/adr/0018).
+more than the call itself. So these call the C library with the lock held.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ such a message, and so the next one.
 
 Each link has a thread, ``raft-peer-<node>``, which dials, shakes hands, and sends whatever takes
 waiting. But a thread that posts a message also sends it, if it can at once: to wake the link's thread
-would cost more (docs/adr/0018).
+would cost more.
 
 The callbacks of a link come from its thread.
 """

@@ -33,11 +33,10 @@ from raft.frames import (
 )
 from raft.guard import Guard
 from raft.handshake import NO_CLUSTER, receive_handshake, receive_text
-from raft.libc import IS_LINUX
 from raft.loop import Loop
 from raft.membership import Identity, MemberId
 from raft.messages import FIRST_PROGRAM, Message, Program
-from raft.sockets import Receiver, configure, cut, has_ended, listen, reason
+from raft.sockets import Receiver, configure, cut, has_ended, reason
 from raft.tls import TlsSocket
 from raft.trust import Trust
 
@@ -48,7 +47,6 @@ UNIDENTIFIED_MAX: Final = 64  # connections whose callers have not said their na
 # Connections whose callers have introduced themselves: more than any sensible cluster has members.
 SENDERS_MAX: Final = 64
 ACCEPT_PAUSE_S: Final = 1.0
-ACCEPT_LOOK_S: Final = 0.5
 NUMBER: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # or an id
 
 
@@ -68,8 +66,8 @@ class PeerHandler(Protocol):
     def on_messages(self, messages: Sequence[Message]) -> None:
         """All messages that one look at a peer's socket has brought."""
 
-    def on_part(self, member_id: MemberId) -> None:
-        """A look at this peer's socket has brought a part of a message, and no whole one."""
+    def on_bytes(self, member_id: MemberId) -> None:
+        """A look at this peer's socket has brought some of a message, and no whole one."""
 
 
 @dataclass(eq=False, slots=True)
@@ -105,20 +103,18 @@ class PeerListener:
         Callers then wait for ``introduce`` or ``start``. ``on_fatal`` gets what the handler raised,
         just before the thread dies of it.
         """
-        self._listening = listen(host, port)
-        if not IS_LINUX:
-            self._listening.settimeout(ACCEPT_LOOK_S)  # elsewhere no cut ends a call of accept
+        self.trust = trust or Trust()
+        self._listening = self.trust.transport.listen(host, port)
         self._boot_id = boot_id
         self._lease_reads = lease_reads
         self._program = program
-        self.trust = trust or Trust()
         self._on_fatal = on_fatal
         self._handshake_timeout_s = handshake_timeout_s
         self.loop = Loop(on_fatal)  # reads for all peers, and for whom the handler wants
         self._receiver = Receiver(RECEIVE_BYTES)  # used by ``loop`` alone
         self._acceptor: threading.Thread | None = None
         self._me = Identity("", "", "")  # these two are set before the acceptor starts
-        self._on_invited: Callable[[str], None]
+        self._on_invited: Callable[[str], None] | None = None
         # Answers a question of a node that has proved to belong to the cluster, or to be let in.
         self.on_question: Callable[[bytes], bytes] = _no_answer
         self._handler: PeerHandler | None = None  # set before _started
@@ -144,7 +140,7 @@ class PeerListener:
         host, port = self._listening.getsockname()[:2]
         return host, port
 
-    def introduce(self, me: Identity, on_invited: Callable[[str], None] = lambda _: None) -> None:
+    def introduce(self, me: Identity, on_invited: Callable[[str], None] | None = None) -> None:
         """Begin to answer callers that ask who listens here; peers go on waiting for ``start``.
 
         A cluster asks this before it lets a new node in. Its leader then dials the node: so
@@ -268,8 +264,7 @@ class PeerListener:
                 if self.trust.answer(sock, hello, answer, timeout_s):
                     self._answer_question(sock, answer)
                 return None
-            if not self._started.is_set() and hello.to == me.member_id:
-                self._on_invited(hello.cluster_id)
+            is_invited = hello.to == me.member_id and self._take_invitation(inbound, hello)
             if not self._started.wait(self._handshake_timeout_s) or self._handler is None:
                 raise TimeoutError("this node has not joined its cluster yet")
             me = self._handler.identity
@@ -279,12 +274,27 @@ class PeerListener:
                 self._log_change(hello.sender, f"refused a peer node={hello.node_id}: {objection}")
                 sock.sendall(encode_handshake(Refused(*ids, self._boot_id, objection)))
                 return None
-            inbound.is_proved = self.trust.answer(sock, hello, self._hello(ids, me), timeout_s)
+            if not is_invited:
+                inbound.is_proved = self.trust.answer(sock, hello, self._hello(ids, me), timeout_s)
             sock.settimeout(None)
         except (OSError, FrameError) as error:
             self._log_change(inbound.host, f"no peer from={inbound.host}: {reason(error)}")
             return None
         return hello
+
+    def _take_invitation(self, inbound: _Inbound, hello: Hello) -> bool:
+        """If this node is new, answer the leader that dials it, and enter its cluster. False: it is not."""
+        if self._on_invited is None or self._started.is_set():
+            return False
+        # The proof comes first, or a stranger could take this node for good.
+        answer = self._hello((hello.cluster_id, hello.to, hello.sender), self._me)
+        inbound.is_proved = self.trust.answer(
+            inbound.sock, hello, answer, self._handshake_timeout_s
+        )
+        if not inbound.is_proved and self.trust.is_required():
+            raise FrameError("it does not prove that it knows the cluster's secret")
+        self._on_invited(hello.cluster_id)
+        return True
 
     def _answer_question(self, sock: socket.socket, me: Hello) -> None:
         try:
@@ -309,7 +319,7 @@ class PeerListener:
         if hello.sender == me.member_id:
             return f"{mine}, so no other node can be that member: never start a copy of a data directory"
         if not hello.number and self.trust.is_required():
-            if hello.program.level < self._program.level:
+            if hello.program.protocol < self._program.protocol:
                 return (
                     f"{hello.node_id} runs program {hello.program.version}, which can't prove that it "
                     f"belongs here: start version {self._program.version}"
@@ -384,7 +394,7 @@ class PeerListener:
             self._end(inbound)
             return False
         if not messages and decoder.has_partial:
-            handler.on_part(hello.sender)
+            handler.on_bytes(hello.sender)
         return True
 
     def _end(self, inbound: _Inbound) -> None:

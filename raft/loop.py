@@ -6,7 +6,7 @@ none. Each turn has two parts:
 1. What has arrived is taken in: whoever has registered a socket gets a call.
 2. ``on_turn`` does what that has made due (``Driver.turn`` in ``raft/driver.py``).
 
-Threads that hand work to each other cost more than the work (docs/adr/0018). So the others only
+Threads that hand work to each other cost more than the work. So the others only
 change the core, under its lock, and call ``wake``.
 
 Rule: nothing here waits for a disk, a peer or a client. What may take long gets another thread. Now

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 
 from raft.entries import Entry
 from raft.membership import Snapshot
+from raft.parts import Parts
 
 # How long the entries of one call may take to apply: the thread may have peers to listen to.
 APPLY_S_MAX: Final = 0.05
@@ -106,9 +107,27 @@ class StateMachine(Protocol):
         """The least level of program (``raft.messages.Program``) that knows all of the state."""
         return 1
 
+    @property
+    def protocol(self) -> int:
+        """The protocol (``raft/version.py``) that all members speak, by an entry that was applied.
+
+        From 7 on, long commands travel in parts: then the machine must keep ``parts``.
+        """
+        return 1
+
+    @property
+    def parts(self) -> Parts:
+        """The long commands that have begun. Raft changes them; the machine saves and loads them."""
+        return Parts()
+
     def require_program(self) -> None:
         """Raise NewerProgramNeededError if this program can't go on from the loaded state."""
         return None
+
+    @property
+    def refused_when_short(self) -> str:
+        """Which writes the program refuses by itself while a disk is almost full, for a person."""
+        return ""
 
     def bytes_free(self) -> int:
         """How much the saved state may grow before it reaches a limit other than the disk's."""

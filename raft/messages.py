@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from raft.entries import Entry, EntryKind
 from raft.membership import MemberId
+from raft.version import PROTOCOL
 
 
 class ImpossibleMessageError(Exception):
@@ -25,26 +26,27 @@ class ImpossibleMessageError(Exception):
 class Program(NamedTuple):
     """The version of the program that a server runs."""
 
-    level: int  # grows with each version that adds kinds of entries or frames
+    level: int  # grows with each version whose state machine knows more commands
     version: str  # as people write it
+    protocol: int = PROTOCOL  # of its copy of this library: see ``raft/version.py``
 
     @property
     def is_first(self) -> bool:
-        """Whether it lacks all that came later: pieces of values, notices, questions, the time."""
-        return self.level == 1
+        """Whether it lacks all that came after protocol 1: notices, questions, the time."""
+        return self.protocol == 1
 
     def knows(self, message: Message) -> bool:
         """Whether it can read this message."""
-        return self.level >= _SINCE_LEVEL[type(message)]
+        return self.protocol >= _SINCE_PROTOCOL[type(message)]
 
 
-FIRST_PROGRAM: Final = Program(1, "0.1.0")  # the only one that does not say its level
+FIRST_PROGRAM: Final = Program(1, "0.1.0", 1)  # the only one that does not say what it is
 
 
 class AppendEntries(NamedTuple):
     """Leader to follower: the entries after ``prev_index``; without entries a heartbeat.
 
-    ``round`` is the number of the leader's heartbeat round (``raft/followers.py``). The reply
+    ``round`` is the number of the leader's heartbeat round (``raft/leadership.py``). The reply
     repeats it. 0 asks for no reply, unless the follower refuses the append.
     """
 
@@ -62,7 +64,7 @@ class Room(IntEnum):
     """How much a server's disk can still take. The number is the byte on the wire."""
 
     PLENTY = 0
-    SHORT = 1  # enough for deletions, and for the writes that were accepted
+    SHORT = 1  # enough for what frees room, and for the writes that were accepted
     NONE = 2
 
 
@@ -205,7 +207,7 @@ class Proposal(NamedTuple):
     boot: int  # random for each process
     stream: int
     number: int
-    commands: tuple[bytes, ...]
+    commands: tuple[bytes, ...]  # some may be of the type ``Part``
     basis: int = 0  # the least index that the callers knew: see ``RaftNode.outdate``
 
 
@@ -250,7 +252,7 @@ class ClockReport(NamedTuple):
 
 
 class PayloadPiece(NamedTuple):
-    """Leader to follower: a part of a large entry's data, ahead of the entry (``raft/pieces.py``).
+    """Leader to follower: some of a large entry's data, ahead of the entry (``raft/pieces.py``).
 
     The core only takes it as a sign of life, like a SnapshotChunk.
     """
@@ -292,15 +294,8 @@ class AppendReference(NamedTuple):
     commit_index: int
     round: int
 
-    @classmethod
-    def of(cls, append: AppendEntries, digest: bytes) -> AppendReference:
-        """The same append without the data of its one entry."""
-        (entry,) = append.entries
-        assert entry.kind is EntryKind.COMMAND, "no other entry is that large"
-        return cls(*append[:5], entry.term, digest, append.commit_index, append.round)
-
     def resolved(self, data: bytes) -> AppendEntries:
-        """The inverse of ``of``."""
+        """The append that this stands for."""
         entry = Entry(self.prev_index + 1, self.entry_term, EntryKind.COMMAND, data)
         return AppendEntries(*self[:5], (entry,), self.commit_index, self.round)
 
@@ -312,7 +307,7 @@ class AppendReference(NamedTuple):
 class Notice(NamedTuple):
     """Whatever the program around this server wants to tell another. It may be lost.
 
-    Not part of Raft, and not seen by the core. See ``RaftNode.tell_others``.
+    Not part of Raft, and not seen by the core. See ``raft/peers.py``.
     """
 
     sender: MemberId
@@ -346,7 +341,7 @@ Message = (
     | Notice
 )
 
-# By the level of the program that brought them. A message that is not here can't be sent.
+# By the protocol that brought them. A message that is not here can't be sent.
 BROUGHT_BY: Final[Mapping[int, Sequence[type[Message]]]] = {
     1: (
         *(AppendEntries, AppendReply, VoteRequest, VoteReply, TimeoutNow),
@@ -358,4 +353,4 @@ BROUGHT_BY: Final[Mapping[int, Sequence[type[Message]]]] = {
     ),
     6: (Proposal, ProposalReply, RoomReport),
 }
-_SINCE_LEVEL: Final = {kind: level for level, kinds in BROUGHT_BY.items() for kind in kinds}
+_SINCE_PROTOCOL: Final = {kind: since for since, kinds in BROUGHT_BY.items() for kind in kinds}

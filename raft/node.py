@@ -4,6 +4,9 @@
     node.start()
     done = node.propose([b"command"])      # it is applied; done.results has what it came to
 
+Its parts are public: ``peers``, ``loop``, ``disk``, ``cluster_clock``, and in ``driver`` all others. Any
+thread may read their fields. To change one, hold ``driver.changing``.
+
 Its threads are ``raft-loop``, which hears everybody and does all that is quick (``raft/loop.py``), and
 one for each kind of work that may take long. ``raft/driver.py`` explains how they work together.
 """
@@ -15,29 +18,23 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from raft.applier import APPLY_BYTES_MAX
 from raft.config import TICK_S, NodeConfig
 from raft.disk_log import ReplicationLog
 from raft.driver import Driver
-from raft.durations import Durations
 from raft.entries import DATA_BYTES_MAX, Entry
 from raft.errors import BusyError, NoLeaderError, TooLargeError
 from raft.fitness import Fitness
-from raft.frames import Hello, Refused
 from raft.guard import Guard
 from raft.inbox import Inbox
 from raft.links import PeerLink, PeerLinks
 from raft.listener import PeerListener
-from raft.loop import Loop
 from raft.machine import StateMachine
 from raft.membership import Identity, Member, MemberId, Membership
-from raft.messages import FIRST_PROGRAM, Notice, Program
-from raft.milestones import Phases
-from raft.payloads import kept_ahead
-from raft.pieces import Payload
-from raft.questions import who_listens
+from raft.peers import Peers
 from raft.ready import Role
 from raft.status import NodeStatus, status_of
 from raft.timer import Ticker
@@ -45,8 +42,26 @@ from raft.upkeep import Upkeep
 from raft.waiting import Pending, wait_for
 
 STOP_TIMEOUT_S: Final = 30.0  # the state is saved once more, which takes longest
-# A large value is given up if nothing of any large value has reached a follower for this long.
-AHEAD_STALL_S: Final = 10.0
+
+# Members that ``RaftNode`` had up to version 0.5.0, for programs that use them, and where they are now.
+_MOVED: Final[Mapping[str, Callable[[RaftNode], object]]] = {
+    "taken_bytes": attrgetter("driver.callers.taken_bytes"),
+    "is_removed": attrgetter("driver.core.is_removed"),
+    "disk_writes": attrgetter("driver.writer.writes"),
+    "phases": attrgetter("driver.applier.milestones.phases"),
+    "leader_changes": attrgetter("driver.leader_changes"),
+    "agreed_level": attrgetter("driver.machine.level"),
+    "room_trouble": lambda node: lambda: node.driver.callers.room_trouble,
+    "log_bytes": attrgetter("disk.size_bytes"),
+    "bytes_free": attrgetter("disk.bytes_free"),
+    "unproved_members": attrgetter("peers.unproved"),
+    "other_programs": attrgetter("peers.programs"),
+    "is_alive": attrgetter("peers.is_alive"),
+    "runs": attrgetter("peers.runs"),
+    "who_listens": attrgetter("peers.who_listens"),
+    "meet": attrgetter("peers.meet"),
+    "tell_others": attrgetter("peers.tell_others"),
+}
 
 
 class RaftNode:
@@ -73,30 +88,33 @@ class RaftNode:
         this process.
 
         ``on_step_down`` is called when this node has lost the leadership. ``on_fatal`` is called
-        with the error that a thread died of, and must end the process: the node can't go on, and
-        its peers count on it. ``upkeep`` is called ten times a second while this node leads, and
-        returns commands to propose, lot by lot: the next one is taken when the one before it has been
-        applied. ``on_notice`` gets what another node has said by ``tell_others``.
+        with the error that a thread died of. The node can't go on, and its peers count on it: so call
+        ``abort`` there, or end the process. ``upkeep`` is called ten times a second while this node
+        leads, and returns commands to propose, lot by lot: the next one is taken when the one before
+        it has been applied. ``on_notice`` gets what another node has said by its ``peers``.
         """
         self.config = config
         self.identity = identity
-        self._disk = disk
+        self.disk = disk
         self._address = address
-        self._boot_id = boot_id
+        self.boot_id = boot_id
+        self.loop = listener.loop  # the thread that hears the peers; it can hear others too
         # The core may be damaged if an assertion fails. Without this, only the client's thread that
         # met it would end.
         self._own_bugs = Guard(on_fatal, AssertionError)
         self._listener = listener
-        self._driver = driver = Driver(
+        self.driver: Driver = Driver(
             *(config, identity, disk, machine, PeerLinks(self._make_link), listener.loop),
             boot_id=boot_id,
             on_step_down=on_step_down,
             on_fatal=on_fatal,
         )
+        driver = self.driver
         self._lock = driver.lock  # guards the core
         self._core = driver.core
         self.cluster_clock = driver.cluster_clock
-        self._inbox = Inbox(driver, disk, on_notice)
+        self.peers = Peers(driver, boot_id, listener.trust)
+        self._inbox = Inbox(driver, on_notice)
         self._upkeep = Upkeep(driver, upkeep)
         self._threads = [
             threading.Thread(target=Guard(on_fatal)(run), name=name, daemon=True)
@@ -106,18 +124,17 @@ class RaftNode:
                 ("raft-applier", partial(driver.applier.run, self._upkeep)),
                 ("state-flusher", driver.keeper.run),
                 ("state-mover", driver.keeper.run_moves),
-                ("payload-writer", self._inbox.received.run),
             )
         ]
 
     def _make_link(self, member: Member) -> PeerLink:
-        driver = self._driver
+        driver = self.driver
         return PeerLink(
             self.identity,
             member,
             driver.loop,
             address=self._address,
-            boot_id=self._boot_id,
+            boot_id=self.boot_id,
             lease_reads=self.config.lease_reads,
             on_up=self._inbox.on_link_up,
             on_peer_dead=self._inbox.on_peer_dead,
@@ -126,11 +143,18 @@ class RaftNode:
             trust=self._listener.trust,
         )
 
+    if not TYPE_CHECKING:  # so that a misspelt name is still found out
+
+        def __getattr__(self, name: str) -> object:
+            if name not in _MOVED:
+                raise AttributeError(f"'RaftNode' object has no attribute {name!r}")
+            return _MOVED[name](self)
+
     # ---- Start and stop ------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the threads, and talk to the peers."""
-        driver = self._driver
+        driver = self.driver
         with driver.changing:
             driver.applier.restored_locked(driver.applied_index)
         driver.loop.on_turn = driver.turn
@@ -138,52 +162,52 @@ class RaftNode:
             thread.start()
         self._listener.start(self._inbox)
 
-    def stop(self) -> None:
-        """Save the state and end all threads. Writes that still wait end in OutcomeUnknownError."""
-        driver = self._driver
+    def abort(self) -> None:
+        """After a fault: answer nobody from now on, and save nothing. Waits for nothing; ``stop`` follows."""
+        with self._lock:
+            self.driver.applier.abort_locked()
+            self.loop.on_turn = self.driver.last_turn
+        for link in self._end_work("the node has failed"):
+            link.end()
+
+    def _end_work(self, why: str) -> list[PeerLink]:
+        driver = self.driver
         with self._lock:
             driver.stopping = True
-            driver.callers.close("the node is stopping")
+            driver.callers.close(why)
             driver.writer.stop_locked()
             driver.applier.stop_locked()
             driver.leader_changed.notify_all()
-            links = list(driver.links.values())
+            return list(driver.links.values())
+
+    def stop(self) -> None:
+        """Save the state and end all threads. Writes that still wait end in OutcomeUnknownError."""
+        links = self._end_work("the node is stopping")
         self._listener.close()  # and with it the loop, after one more turn
         for link in links:
             link.close()
-        driver.keeper.stop()
-        self._inbox.received.stop()
+        self.driver.keeper.stop()
         for thread in self._threads:
             if thread.is_alive() and thread is not threading.current_thread():
                 thread.join(timeout=STOP_TIMEOUT_S)
 
-    # ---- For a program that serves many clients ------------------------------------------------
-
-    @property
-    def loop(self) -> Loop:
-        """The thread that hears the peers. It can hear clients too."""
-        return self._driver.loop
+    # ---- Hooks for a program that serves many clients ------------------------------------------
 
     def call_each_turn(self, call: Callable[[], float | None]) -> None:
         """From now on the loop calls this in each turn: the moment to propose what has gathered.
 
         It returns after how many seconds it has to be called again at the latest, or None.
         """
-        self._driver.on_propose = call
+        self.driver.on_propose = call
 
     def call_soon(self, call: Callable[[], object]) -> None:
         """Let the loop make this call: before it answers the writes that are being applied, if any are."""
-        self._driver.calls.append(call)
-        self._driver.loop.wake()
+        self.driver.calls.append(call)
+        self.driver.loop.wake()
 
     def hold_back_when(self, is_so: Callable[[], bool]) -> None:
         """While this is true, no writes of other nodes are taken. Wake the loop when it ends."""
-        self._driver.callers.holds_back = is_so
-
-    @property
-    def taken_bytes(self) -> int:
-        """What other nodes have handed to this one for the log, since it was started."""
-        return self._driver.callers.taken_bytes
+        self.driver.callers.holds_back = is_so
 
     # ---- Writes --------------------------------------------------------------------------------
 
@@ -196,11 +220,7 @@ class RaftNode:
         needs_stamp: bool = False,
         basis: int | None = None,
     ) -> Pending:
-        """``propose_later``, and wait until the commands are applied. Raises its errors.
-
-        Large commands go ahead to the other nodes, and to the disks, so that small ones pass
-        meanwhile. When that is over, the state machine is told the time.
-        """
+        """``propose_later``, and wait until the commands are applied. Raises its errors."""
         propose = partial(
             self.propose_later,
             commands,
@@ -209,54 +229,7 @@ class RaftNode:
             needs_stamp=needs_stamp,
             basis=basis,
         )
-        bytes_max = self._core.config.append_bytes_max
-        large = [command for command in commands if len(command) > bytes_max]
-        if not large or (may_follow and not self.is_leader):
-            return wait_for(propose)
-        _check_sizes(large)
-        ahead = [Payload.of(command) for command in large]
-        try:
-            term = self._send_ahead(ahead)
-            with kept_ahead(self._disk, large):
-                self._wait_until_held(ahead, term)
-                stamp = self._driver.machine.stamp(self.cluster_clock.now_ms())
-                if stamp is not None:
-                    self.propose_later([stamp], lambda _: None)
-                return wait_for(propose)
-        finally:
-            with self._lock:
-                self._driver.replicator.payloads.withdraw(ahead)
-
-    def _send_ahead(self, payloads: Sequence[Payload]) -> int:
-        """Begin to send these; returns the term. Raises what ``propose_later`` raises."""
-        sender = self._driver.replicator.payloads
-        with self._driver.changing:
-            self._driver.callers.check_leading()
-            if sender.offered_bytes >= self._core.config.uncommitted_bytes_max:
-                raise BusyError("too many large writes wait for a majority; try again")
-            sender.offer(payloads, set(self._core.membership.voters) - {self.identity.member_id})
-            return self._core.term
-
-    def _wait_until_held(self, payloads: Sequence[Payload], term: int) -> None:
-        """Return when a majority holds these, however slowly they travel, if only they do.
-
-        Raises what ``propose_later`` raises: nothing was proposed yet.
-        """
-        driver = self._driver
-        sender = driver.replicator.payloads
-        with self._lock:
-            moves_count, until_s = -1, 0.0
-            while not all(driver.replicator.is_held_locked(p) for p in payloads):
-                if sender.moves_count != moves_count:
-                    moves_count = sender.moves_count
-                    until_s = time.monotonic() + AHEAD_STALL_S
-                left_s = until_s - time.monotonic()
-                if left_s <= 0:
-                    raise BusyError("no majority takes so large a write now; try again")
-                driver.leader_changed.wait(left_s)
-                self._driver.callers.check_leading()
-                if self._core.term != term:
-                    raise NoLeaderError("the leadership has changed; try again")
+        return wait_for(propose)
 
     def propose_later(
         self,
@@ -267,12 +240,15 @@ class RaftNode:
         may_follow: bool = False,
         needs_stamp: bool = False,
         basis: int | None = None,
+        keeps_place: bool = False,
     ) -> None:
         """Replicate commands without waiting; ``on_done`` is called when that has ended.
 
         It is called once, on any thread, perhaps before this method returns. It must be quick,
-        because that thread may have peers to listen to. ``Pending`` explains what it gets. The only
-        error is OutcomeUnknownError.
+        because that thread may have peers to listen to. ``Pending`` explains what it gets.
+
+        Long commands travel in parts, and later writes pass them meanwhile (``raft/long_writes.py``).
+        With ``keeps_place`` those wait instead.
 
         ``blind`` says that the results are known beforehand. With ``NodeConfig.async_replication``
         such commands are done as soon as this node's own disk has them, unless an earlier one may refuse
@@ -280,7 +256,7 @@ class RaftNode:
 
         With ``may_follow`` it does not matter who leads: this node hands the commands to the leader. If
         there is none, or it loses the leadership, ``on_done`` gets AskAgainError as soon as another one
-        takes writes, and if the commands are certainly not done. Any other error is possible, too.
+        takes writes, and if the commands are certainly not done.
 
         ``needs_stamp`` says that the commands lack the time: whoever appends them has the state machine
         add it (``StateMachine.stamped``).
@@ -289,13 +265,13 @@ class RaftNode:
         matter.
 
         Raises NotLeaderError, NoLeaderError, BusyError, NoSpaceError, OutdatedError or TooLargeError.
-        Then nothing was proposed.
+        Then nothing was proposed. ``on_done`` may get the same, or OutcomeUnknownError.
         """
         _check_sizes(commands)
         size_bytes = sum(map(len, commands))
         if may_follow and size_bytes > DATA_BYTES_MAX:
             raise TooLargeError("no message could hold all of these: propose them one by one")
-        driver = self._driver
+        driver = self.driver
         deadline_s = driver.callers.deadline_s(size_bytes)
         pending = Pending(
             *(self._core.term, deadline_s, on_done, commands),
@@ -303,6 +279,7 @@ class RaftNode:
             needs_stamp=needs_stamp,
             basis=sys.maxsize if basis is None else basis,
         )
+        pending.keeps_place = keeps_place
         pending.blind = blind and self.config.async_replication
         with self._own_bugs, driver.changing:
             driver.callers.write(pending)
@@ -313,8 +290,8 @@ class RaftNode:
         They end with OutdatedError, and their callers look at the state again. This is for what
         callers check beforehand, such as who may write.
         """
-        with self._driver.changing:
-            callers = self._driver.callers
+        with self.driver.changing:
+            callers = self.driver.callers
             callers.least_basis = max(callers.least_basis, index)
 
     def wait_until_applied(self) -> int:
@@ -323,14 +300,15 @@ class RaftNode:
         Unlike ``read_barrier`` this asks nobody, so another node may lead by now. Raises
         NotLeaderError or NoLeaderError.
         """
-        driver, core = self._driver, self._core
+        driver, core = self.driver, self._core
 
         def begin(on_done: Callable[[Pending], None]) -> None:
             with self._lock:
                 driver.callers.check_leading()
                 reader = Pending(core.term, driver.callers.deadline_s(), on_done)
+                reader.last = core.log.last_index
                 driver.callers.reads.add(reader)
-                driver.callers.confirmed(core.log.last_index, [reader])
+                driver.callers.answer_reads()
 
         return wait_for(begin).term
 
@@ -360,7 +338,7 @@ class RaftNode:
         Raises NotLeaderError or NoLeaderError. These are also the only errors that ``on_done`` can
         get. With ``needs_stamp`` the first can be BusyError or NoSpaceError too.
         """
-        driver = self._driver
+        driver = self.driver
         deadline_s = driver.callers.deadline_s()
         reader = Pending(
             *(self._core.term, deadline_s, on_done), may_follow=may_follow, needs_stamp=needs_stamp
@@ -378,7 +356,7 @@ class RaftNode:
     def check_leading(self) -> None:
         """Raise NotLeaderError or NoLeaderError unless this node leads, as far as it knows."""
         with self._lock:
-            self._driver.callers.check_leading()
+            self.driver.callers.check_leading()
 
     # ---- Who leads -----------------------------------------------------------------------------
 
@@ -399,26 +377,16 @@ class RaftNode:
         committed = core.leaders_commit_index
         if core.role is Role.LEADER:
             committed = core.log.commit_index if core.committed_in_own_term else 0
-        return 0 < committed <= self._driver.applied_index
-
-    @property
-    def is_receiving_state(self) -> bool:
-        """Whether the leader sends it the whole state, because it lacks too much of the log."""
-        return self._driver.keeper.is_receiving
+        return 0 < committed <= self.driver.applied_index
 
     @property
     def has_leader(self) -> bool:
         """Whether this node knows who leads."""
         return self._core.leader_id is not None
 
-    @property
-    def leaderless_s(self) -> float:
-        """For how long it has not known who leads; 0 if it does."""
-        return self._driver.callers.leaderless_s
-
     def wait_for_leader(self, timeout_s: float) -> Member | None:
         """The leader, as soon as one serves. None if there is none within ``timeout_s``."""
-        driver = self._driver
+        driver = self.driver
         deadline_s = time.monotonic() + timeout_s
         with self._lock:
             while not driver.stopping:
@@ -436,7 +404,7 @@ class RaftNode:
 
         Raises NotLeaderError or NoLeaderError, or BusyError if nobody has taken over in time.
         """
-        driver = self._driver
+        driver = self.driver
         with self._own_bugs, driver.changing:
             if self._core.role is not Role.LEADER:
                 raise self._core.not_leader()
@@ -450,7 +418,7 @@ class RaftNode:
                 leader = self._core.leader
                 if leader is not None and leader.member_id != self.identity.member_id:
                     return leader
-                heir = self._core.transfer_target
+                heir = self._core.leadership.heir
                 if self._core.role is Role.LEADER and (heir is None or heir in driver.links.dead):
                     break
                 driver.leader_changed.wait(TICK_S)
@@ -463,18 +431,13 @@ class RaftNode:
         """Who belongs to the cluster, as far as this node knows."""
         return self._core.membership
 
-    @property
-    def is_removed(self) -> bool:
-        """Whether this node was a member, and is none any more."""
-        return self._core.is_removed
-
     def settled_membership(self) -> Membership:
         """Who belongs to the cluster, by a change that can't be taken back any more.
 
         Raises NotLeaderError, NoLeaderError, or BusyError while a change is under way.
         """
         with self._lock:
-            self._driver.callers.check_leading()
+            self.driver.callers.check_leading()
             if not self._core.membership_is_settled:
                 raise BusyError("a change of members is under way; try again")
             return self._core.membership
@@ -487,7 +450,7 @@ class RaftNode:
         """
 
         def begin(on_done: Callable[[Pending], None]) -> None:
-            driver = self._driver
+            driver = self.driver
             with self._own_bugs, driver.changing:
                 driver.callers.check_leading()
                 if self._core.membership is not present:
@@ -499,132 +462,7 @@ class RaftNode:
 
         wait_for(begin)
 
-    def is_alive(self, member_id: MemberId, *, but_for: str = "") -> bool:
-        """Whether this member's process is known to run.
-
-        A process with the boot id ``but_for`` does not count.
-        """
-        if member_id == self.identity.member_id:
-            return self._boot_id != but_for
-        with self._lock:
-            return self._driver.links.is_alive(member_id, but_for=but_for)
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether it answers nobody any more."""
-        return self._driver.stopping
-
-    @property
-    def boot_id(self) -> str:
-        """The id of this process."""
-        return self._boot_id
-
-    def runs(self, member_id: MemberId, boot_id: str) -> bool | None:
-        """Whether this process of a member still runs; None if that can't be known."""
-        if member_id == self.identity.member_id:
-            return boot_id == self._boot_id
-        with self._lock:
-            return self._driver.links.runs(member_id, boot_id)
-
-    def who_listens(self, there: Member) -> Hello | Refused | None:
-        """Who answers at this member's peer port; see ``raft.questions.who_listens``."""
-        trust = self._listener.trust
-        return who_listens(self.identity, self._boot_id, self.config.program, there, trust)
-
-    def meet(self, peer: Member) -> None:
-        """Dial this member there, where it was found, whatever the log says of its address."""
-        with self._lock:
-            dial = self._driver.links.to(peer)
-        dial()
-
-    # ---- What the members' programs understand, and what time it is ----------------------------
-
-    @property
-    def disk_writes(self) -> Durations:
-        """How long the log's writes took, with their syncs."""
-        return self._driver.writer.writes
-
-    def phases(self, index: int, began_s: float, ended_s: float) -> Phases | None:
-        """Where the time of a write went; see ``raft/milestones.py``."""
-        return self._driver.applier.milestones.phases(index, began_s, ended_s)
-
-    @property
-    def leader_changes(self) -> int:
-        """How often this node has heard of a new leader, or of one in a new term."""
-        return self._driver.leader_changes
-
-    @property
-    def log_bytes(self) -> int:
-        """What the log takes on its disk."""
-        return self._disk.size_bytes
-
-    def bytes_free(self) -> int:
-        """The room that the log has left on its disk, and by the system's limits."""
-        return self._disk.bytes_free()
-
-    def tell_others(self, data: bytes, *, level: int = 0) -> None:
-        """Let each node to which there is a link know this, in the order of these calls. It may be lost.
-
-        Programs below ``level`` do not get it. Takes no lock, so that it may be called with any.
-        """
-        me, term = self.identity.member_id, self._core.term
-        for member_id, link in list(self._driver.links.items()):
-            if link.program.level >= level:
-                link.tell(Notice(me, member_id, term, data))
-
-    @property
-    def notice_gaps(self) -> Mapping[MemberId, int]:
-        """How often each node may have missed what others were told. When that grows, it hears again."""
-        return {member_id: link.gaps_count for member_id, link in list(self._driver.links.items())}
-
-    def others(self) -> dict[MemberId, str]:
-        """The other nodes by their names, but for those whose processes have certainly ended.
-
-        A node that has just joined learns its fellow members with the log. By then they have dialled it.
-        """
-        links = self._driver.links
-        known = {member.member_id: member.node_id for member in self._core.membership.members}
-        known |= {member_id: link.peer.node_id for member_id, link in list(links.items())}
-        known.pop(self.identity.member_id, None)
-        return {each: name for each, name in known.items() if not links.is_gone(each)}
-
-    def tell(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
-        """Let one node know this. False: it can't hear it or answer now, or its program has a lower level."""
-        links = self._driver.links
-        link = links.get(member_id)
-        can_answer = link is not None and link.is_up and member_id in links.connected
-        if link is None or not can_answer or link.program.level < level:
-            return False
-        link.tell(Notice(self.identity.member_id, member_id, self._core.term, data))
-        return True
-
-    def unproved_members(self) -> list[str]:
-        """The other members that have not proved, on a link that is up, that they know our secret."""
-        with self._lock:
-            me, links = self.identity.member_id, self._driver.links
-            return [
-                member.node_id
-                for member in self._core.membership.members
-                if member.member_id != me
-                and not ((link := links.get(member.member_id)) and link.is_up and link.is_proved)
-            ]
-
-    def other_programs(self) -> Sequence[Program]:
-        """The programs of the other members; the first program for one that is not heard now."""
-        links = self._driver.links
-        with self._lock:
-            return [
-                links.program_of(m.member_id)
-                if links.is_alive(m.member_id, but_for="")
-                else FIRST_PROGRAM
-                for m in self._core.membership.members
-                if m.member_id != self.identity.member_id
-            ]
-
-    @property
-    def agreed_level(self) -> int:
-        """The least level of program that can apply what the members have agreed on."""
-        return self._driver.machine.level
+    # ---- What time it is -----------------------------------------------------------------------
 
     def stamp_ms(self) -> int:
         """Cluster time, for a command. Raises NotLeaderError or NoLeaderError.
@@ -634,7 +472,7 @@ class RaftNode:
         """
         if not self.cluster_clock.is_sure:
             with self._lock:
-                self._driver.callers.check_leading()
+                self.driver.callers.check_leading()
             raise NoLeaderError("the leader has yet to apply its log; try again")
         return self.cluster_clock.now_ms()
 
@@ -647,25 +485,21 @@ class RaftNode:
 
     def status(self) -> NodeStatus:
         """How this node and its cluster are."""
-        return status_of(self._driver)
+        return status_of(self.driver)
 
     @property
     def stands_still(self) -> str:
         """Why this node's state no longer follows the log; "" if it does."""
-        return self._driver.audit.trouble or self._driver.applier.halt
+        return self.driver.audit.trouble or self.driver.applier.halt
 
-    def room_trouble(self) -> str:
-        """Why clients of this leader may not write all; "" if they may, or if it does not lead."""
-        return self._driver.callers.room_trouble
-
-    # ---- Backups -------------------------------------------------------------------------------
+    # ---- The state and the log, for copies of them ---------------------------------------------
 
     def save_state(self) -> None:
         """Have the state machine save its state now. Raises OSError if that can't be done.
 
         Also if this node's state differs from the others': nobody is to get a copy of that.
         """
-        driver = self._driver
+        driver = self.driver
         if driver.audit.trouble:
             raise OSError(driver.audit.trouble)
         driver.keeper.save()
@@ -677,9 +511,9 @@ class RaftNode:
 
         Raises IndexError if the log lets go of some of it meanwhile.
         """
-        last_index = self._disk.last_index
+        last_index = self.disk.last_index
         while index < last_index:
-            entries = self._disk.read(index + 1, last_index, APPLY_BYTES_MAX)
+            entries = self.disk.read(index + 1, last_index, APPLY_BYTES_MAX)
             yield entries
             index = entries[-1].index
 

@@ -1,17 +1,20 @@
-"""Linearizable reads on the leader (thesis 6.4).
+"""Linearizable reads (thesis 6.4).
 
 A read must see every write that was answered before it began. The leader has them all, but it may
 have been deposed without knowing it: then another leader has answered newer writes. There are two
 ways out.
 
-**Read rounds** (``ReadRounds``), the default. The leader notes its commit index as the *read
-index*, and begins a round of heartbeats. If a majority answers it, no other leader was elected
-before the round began. So the read is right once the state machine has applied the read index.
-Reads that arrive during a round share the next one.
+**Read rounds**, the default. The leader notes its commit index as the *read index*, and begins a
+round of heartbeats. If a majority answers it, no other leader was elected before the round began. So
+the read is right once the state machine has applied the read index. Reads that arrive during a round
+share the next one.
 
 **The lease** (``Lease``), if clocks can be trusted to run at nearly the same rate. A follower that
 answered a heartbeat votes for nobody for an election timeout. So a round that a majority has
 answered keeps other leaders away until then, and the leader can answer reads at once.
+
+A follower asks the leader for the read index (``raft/follower_reads.py``). Whatever a read waits for,
+it waits in one list, ``Reads``. Rounds and questions know no reads, only their own numbers.
 
 No I/O. The lease gets its clock as a parameter.
 """
@@ -19,65 +22,42 @@ No I/O. The lease gets its clock as a parameter.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 
-from raft.followers import Followers
-from raft.log import RaftLog
+from raft.leadership import Leadership
+from raft.waiting import Pending
 
 
-class ReadRounds:
-    """The reads that wait for a majority to confirm this leadership. Part of the core."""
+class Reads:
+    """All reads under way. Each is taken out once, and ends then. No lock of its own: the node's."""
 
-    def __init__(self, followers: Followers, log: RaftLog) -> None:
-        self._followers = followers
-        self._log = log
-        self._waiting: list[Hashable] = []  # for a round that has not begun
-        self._in_round: list[Hashable] = []
-        self._round = 0  # the round that answers them; 0: none is under way
-        self._read_index = 0
-        self._done: list[tuple[int, list[Hashable]]] = []
+    def __init__(self) -> None:
+        self.waiting: list[Pending] = []
+        self._looked_at: tuple[int, int] | None = (
+            None  # what ``take_due`` has found nothing more for
+        )
 
-    def add(self, token: Hashable) -> None:
-        """This read waits for the next round."""
-        self._waiting.append(token)
+    def add(self, reader: Pending) -> None:
+        """This one waits until its ``ticket`` is confirmed, and its ``last`` index applied."""
+        self.waiting.append(reader)
+        if not reader.ticket:
+            self._looked_at = None
 
-    def start_round(self) -> None:
-        """Begin a round for all waiting reads, if there are any and no round is under way.
+    def take(self, is_meant: Callable[[Pending], bool] = lambda _: True) -> list[Pending]:
+        """Take these out."""
+        taken = [reader for reader in self.waiting if is_meant(reader)]
+        if taken:
+            self.waiting = [reader for reader in self.waiting if not is_meant(reader)]
+            self._looked_at = None
+        return taken
 
-        Only after the leader has committed an entry of its own term: before that, its commit index
-        may be behind the cluster's (thesis 6.4, step 1).
-        """
-        # The round has to begin after the reads arrived. An answer to an earlier heartbeat would
-        # prove that this server led then, and a newer leader may have answered writes since.
-        if self._round or not self._waiting:
-            return
-        self._followers.start_read_round()
-        self._round = self._followers.round
-        self._read_index = self._log.commit_index
-        self._in_round, self._waiting = self._waiting, []
-        self.finish_round()  # at once if this server alone is the majority
-
-    def finish_round(self) -> None:
-        """Let the reads of the present round go, if a majority has answered it by now."""
-        if self._round and self._followers.confirmed_round >= self._round:
-            self._done.append((self._read_index, self._in_round))
-            self._round = 0
-            self._in_round = []
-            self.start_round()
-
-    def take(self) -> list[tuple[int, list[Hashable]]]:
-        """(read index, tokens): each may read once the state machine has applied that index."""
-        if not self._done:
-            return self._done
-        done, self._done = self._done, []
-        return done
-
-    def clear(self) -> None:
-        """The leadership is over. These reads are never given; the driver tells those who wait."""
-        self._round = 0
-        self._waiting = []
-        self._in_round = []
-        self._done = []
+    def take_due(self, confirmed_round: int, applied_index: int) -> list[Pending]:
+        """Those that may read now."""
+        if self._looked_at == (confirmed_round, applied_index):
+            return []
+        due = self.take(lambda each: each.ticket <= confirmed_round and each.last <= applied_index)
+        self._looked_at = confirmed_round, applied_index
+        return due
 
 
 class Lease:
@@ -116,15 +96,15 @@ class Lease:
         if self.is_enabled:
             self._wait_until_s = self._clock() + self._election_timeout_min_s
 
-    def follow(self, followers: Followers) -> None:
+    def follow(self, leadership: Leadership) -> None:
         """Note a round that has begun, before its messages leave, and those that are confirmed."""
-        if not self.is_enabled or not followers.term:
+        if not self.is_enabled or not leadership.term:
             self._valid_until_s = 0.0
             return
-        if self._noted_round < followers.round:
-            self._noted_round = followers.round
-            self._started.append((followers.round, self._clock()))
-        confirmed = followers.confirmed_round
+        if self._noted_round < leadership.round:
+            self._noted_round = leadership.round
+            self._started.append((leadership.round, self._clock()))
+        confirmed = leadership.confirmed_round
         while self._started and self._started[0][0] <= confirmed:
             _, began_s = self._started.popleft()
             self._valid_until_s = began_s + self._election_timeout_min_s * self.FRACTION

@@ -26,6 +26,12 @@ class RaftConfig:
     vote_ticks: int = 50
     # Entries in one message, unless a single one is larger.
     append_bytes_max: int = 1024 * 1024
+    # A longer command goes into the log in parts of the second size (raft/long_writes.py). On a link
+    # of 10 Mbit/s, others wait 0.2 s for a part.
+    long_bytes: int = 1024 * 1024
+    part_bytes: int = 256 * 1024
+    # The leader drops the parts of a write that has not moved for this long.
+    stalled_ticks_max: int = 3000
     # While this much waits for a majority, new proposals are refused. So memory stays bounded.
     uncommitted_bytes_max: int = 128 * 1024 * 1024
     # A learner is dropped if it does not answer for the first time, or catch up within the second,
@@ -78,13 +84,3 @@ class SnapshotDue:
     """
 
     needed_index: int
-
-
-@dataclass(frozen=True, slots=True)
-class PayloadDue:
-    """Instead of an append: this entry is large, and the follower may have to get its data first.
-
-    Call ``await_payload`` while it does, and ``append_with`` in the end.
-    """
-
-    entry: Entry

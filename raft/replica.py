@@ -1,42 +1,45 @@
 """The library's front door: one object runs a node.
 
 It wires what ``raft/node.py`` needs, with defaults, and sees to how a node gets into a cluster: one
-node founds it, and any member lets others in. Programs with larger states, or settings of their own
-for the log, wire a ``RaftNode`` themselves, as this module does.
+node founds it, and any member lets others in (``raft/members.py``). Programs with larger states, or
+settings of their own for the log, wire a ``RaftNode`` themselves, as this module does.
+
+Rule 1: a fault ends the node, never the process. The thread ``raft-failure`` clears up after it.
+Rule 2: while members of older versions are there, this node does nothing that they don't know. The
+leader notices when all are upgraded, and puts that into the log.
 """
 
 from __future__ import annotations
 
 import logging
-import os
 import threading
-from collections.abc import Callable
-from contextlib import ExitStack
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from raft.config import NodeConfig
-from raft.errors import BusyError, NoLeaderError
+from raft.entries import AgreedProtocol
+from raft.errors import AskAgainError, FailedError, NoLeaderError, OutcomeUnknownError, RaftError
 from raft.founding import fit_log, found_cluster, open_log
-from raft.frames import FrameError, Hello
 from raft.listener import PeerListener
+from raft.members import Members, parse_address
 from raft.membership import Identity, Member, new_id
 from raft.node import RaftNode
+from raft.sockets import TCP, Transport
 from raft.state import Failure, State, StateFile
 from raft.status import NodeStatus
+from raft.tls import Certificates, TlsFiles
+from raft.trust import Trust
+from raft.version import FORWARDING_PROTOCOL, PROTOCOL
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-UNKNOWN_ID: Final = "0" * 16  # of whoever listens at an address
-
-
-def end_process(error: BaseException) -> None:
-    """Log the error, and end this process at once: its word can't be trusted any more."""
-    log.critical("the process ends: a thread of Raft died of %r", error, exc_info=error)
-    logging.shutdown()
-    os._exit(1)
+_AGREEMENT: Final = AgreedProtocol(b"%d" % PROTOCOL)
 
 
 class Replica:
@@ -44,10 +47,11 @@ class Replica:
 
     A command that ``propose`` has returned from is on the disks of a majority. It survives the
     death of any minority, and a power failure of all. Three nodes bear the loss of one, five that
-    of two. Every method can be called from any thread.
+    of two. Every method can be called from any thread, but not from a method of the ``State``.
 
-    Only one node at a time, the *leader*, proposes and reads. If it dies, another one leads within
-    a second. If it hangs or is cut off, that takes as long as ``NodeConfig`` says.
+    Every node takes calls. One of them, the *leader*, puts them in order. If it dies, another one
+    leads within a second. If it hangs or is cut off, that takes as long as ``NodeConfig`` says. Calls
+    wait meanwhile, for twice the longest election timeout at most.
     """
 
     def __init__(
@@ -59,34 +63,47 @@ class Replica:
         found: bool = False,
         name: str = "",
         config: NodeConfig | None = None,
-        on_fatal: Callable[[BaseException], None] = end_process,
+        on_fatal: Callable[[BaseException], None] = lambda error: None,
+        secret: str | Sequence[str] = "",
+        tls: TlsFiles | None = None,
+        tls_optional: bool = False,
+        transport: Transport = TCP,
     ) -> None:
         """Start a node, or start it again: its log and its state are in ``directory``.
 
-        ``address`` is ``host:port``, where the other nodes reach this one.
+        ``address`` is ``host:port``, where this node listens and the others reach it.
 
         A new node belongs to no cluster. Give ``found=True`` to one node, and only at its very
         first start: it founds the cluster. The others wait until a member calls ``add_member`` with
         their address.
 
-        ``name`` is how the others call this node; the default is its address. Clients learn it from
-        ``NotLeaderError.leader.node_id``, so it can say where they reach this node.
+        ``name`` is how the others call this node; the default is its address.
 
-        ``on_fatal`` is called with the error if a thread fails, for instance because the disk is
-        broken. It must end the process.
+        ``on_fatal`` is called with the error when a fault has ended this node, for instance a broken
+        disk. By then it is closed, and its methods raise FailedError.
+
+        Only nodes that know the ``secret`` are let in. Of several, this node proves the first and
+        believes all; "" among them lets in nodes that have none. With ``tls`` all connections are
+        encrypted, and both ends show a certificate; with ``tls_optional`` only where both ends can.
+        ``transport`` is for tests: see ``raft.testing``.
 
         Raises DataDirError or StateError if the directory is damaged or in use, AddressError if the
-        port is, or OSError.
+        port is, CertificateError, ValueError or OSError.
         """
-        self._address = _parse(address)
+        self._address = parse_address(address)
         self._config = config or NodeConfig()
+        self._config.in_ticks()  # wrong times are refused now, not when a cluster lets this node in
+        self._trust = _trust(secret, tls, tls_optional, transport)
         self._on_fatal = on_fatal
         self._boot_id = new_id()
         self._directory = Path(directory)
-        # Guards _node, while this node enters a cluster or is closed.
-        self._lock = threading.Lock()
+        # Guards the next three, while this node enters a cluster, fails or is closed.
+        self._lock = threading.RLock()
         self._node: RaftNode | None = None
         self._is_closed = False
+        self._fault: BaseException | None = None
+        self._has_entered = threading.Event()  # a cluster; or it is closed
+        self._closing = threading.Lock()  # held until the node has stopped
 
         self._disk = open_log(self._directory, self._config.log_bytes_max)
         with ExitStack() as undo:  # if something fails: the program may try again
@@ -98,12 +115,15 @@ class Replica:
                 *self._address,
                 boot_id=self._boot_id,
                 lease_reads=self._config.lease_reads,
-                on_fatal=on_fatal,
+                on_fatal=self._fail,
                 program=self._config.program,
+                trust=self._trust,
             )
             undo.callback(self.close)
             self._begin(found=found)
             undo.pop_all()
+
+    # ---- Into a cluster ------------------------------------------------------------------------
 
     def _begin(self, *, found: bool) -> None:
         """Go on in the cluster, found one, or wait until one lets this node in."""
@@ -113,19 +133,25 @@ class Replica:
             self._start()
         elif found or self._disk.last_index:  # the second: founding was interrupted
             if not self._disk.last_index:
-                found_cluster(self._disk, self._as_member(me.member_id, me.node_id, voter=True))
+                host, port = self._address
+                founder = Member(me.member_id, me.node_id, host, port, port, voter=True)
+                found_cluster(self._disk, founder, [_AGREEMENT])
             self._enter(new_id())
         else:
-            self._listener.introduce(me, on_invited=self._enter)
+            self._listener.introduce(me, on_invited=self._on_invited)
 
     def _reopen_log(self) -> None:
         """Read the log anew. A node recovers from what it held when it was opened."""
         self._disk.close()
         self._disk = open_log(self._directory, self._config.log_bytes_max)
 
-    def _as_member(self, member_id: str, name: str, *, voter: bool) -> Member:
-        host, port = self._address
-        return Member(member_id, name, host, port, port, voter)
+    def _on_invited(self, cluster_id: str) -> None:
+        try:
+            self._enter(cluster_id)
+        except (
+            OSError
+        ) as error:  # of the disk: the listener would take it for one of the connection
+            self._fail(error)
 
     def _enter(self, cluster_id: str) -> None:
         """This node belongs to a cluster from now on."""
@@ -141,94 +167,180 @@ class Replica:
         if fit_log(self._disk, self._machine.position):
             self._reopen_log()
         assert self._disk.identity is not None
-        self._node = RaftNode(
+        self._node = node = RaftNode(
             *(self._config, self._disk.identity, self._disk, self._machine, self._listener),
             address=self._address,
             boot_id=self._boot_id,
             on_step_down=lambda: None,
-            on_fatal=self._on_fatal,
+            on_fatal=self._fail,
+            upkeep=self._due_agreement,
         )
-        self._node.start()
+        self._members = Members(node, self._trust)
+        self._listener.on_question = self._members.answer
+        node.start()
+        self._has_entered.set()
+
+    def _due_agreement(self) -> Iterator[Sequence[bytes]]:
+        """For the leader: the entry which says that all members are upgraded, once that is so."""
+        node = self._node
+        if node is None or self._machine.protocol >= PROTOCOL:
+            return
+        if all(each.protocol >= PROTOCOL for each in node.peers.programs()):
+            yield [_AGREEMENT]
+
+    # ---- The end -------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Hand the leadership over, save the state and stop."""
+        """Hand the leadership over, save the state and stop. Does nothing the second time."""
+        with self._closing:
+            with self._lock:
+                self._is_closed = True
+                node, self._node = self._node, None
+            self._has_entered.set()
+            try:
+                if node is None:
+                    self._listener.close()
+                    return
+                if node.is_leader and len(node.membership.voters) > 1 and not node.driver.stopping:
+                    try:
+                        node.transfer_leadership()
+                    except RaftError as error:
+                        log.info("the leadership was not handed over: %s", error)
+                node.stop()
+            finally:
+                self._disk.close()
+
+    def abort(self) -> None:
+        """Fall silent at once, as if the process were killed. ``close`` then saves nothing."""
         with self._lock:
             self._is_closed = True
             node = self._node
-        if node is None:
-            self._listener.close()
-        else:
-            if node.is_leader and len(node.membership.voters) > 1:
-                try:
-                    node.transfer_leadership()
-                except (BusyError, NoLeaderError) as error:
-                    log.info("the leadership was not handed over: %s", error)
-            node.stop()
-        self._disk.close()
+        if node is not None:
+            node.abort()
 
-    def __enter__(self) -> Replica:
+    def _fail(self, error: BaseException) -> None:
+        """A thread of the node is about to die of this error."""
+        with self._lock:
+            if self._fault is not None:
+                return
+            self._fault = error
+        self.abort()
+        log.critical("the node ends: a thread of Raft died of %r", error, exc_info=error)
+
+        def clear_up() -> None:
+            try:
+                self.close()
+            finally:
+                self._on_fatal(error)
+
+        try:
+            threading.Thread(target=clear_up, name="raft-failure", daemon=True).start()
+        except RuntimeError:  # no thread is left
+            clear_up()
+
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    @property
-    def _running(self) -> RaftNode:
+    def _check_sound(self) -> None:
+        if self._fault is not None:
+            text = f"this node has failed: {self._fault!r}. Mend the cause, and start it anew"
+            raise FailedError(text) from self._fault
+
+    @contextmanager
+    def _running(self) -> Iterator[RaftNode]:
+        """The node, for one call. If that fails because of a fault, the error says so."""
+        self._check_sound()
         node = self._node
         if node is None or self._is_closed:
             host, port = self._address
             why = f"it belongs to no cluster yet: call add_member('{host}:{port}') on a member"
             raise NoLeaderError("it is closed" if self._is_closed else why)
-        return node
+        try:
+            yield node
+        except OutcomeUnknownError:
+            raise
+        except RaftError:
+            self._check_sound()
+            raise
 
     # ---- The state -----------------------------------------------------------------------------
 
-    def propose(self, command: bytes) -> object:
+    def propose(self, command: bytes) -> Any:
         """Have every node apply ``command``; returns what ``State.apply`` returned here.
 
         Raises what ``State.apply`` raised, or a RaftError:
 
-        - NotLeaderError: ask the node that it names.
-        - NoLeaderError, BusyError, NoSpaceError: not now, try again later.
-        - TooLargeError: no message between nodes can hold it.
+        - NoLeaderError, NotLeaderError: no majority is reached from here. Try later, or elsewhere.
+        - BusyError, NoSpaceError: not now, try again later.
+        - TooLargeError: the command has more than 79 MiB.
+        - FailedError: a fault has ended this node.
         - OutcomeUnknownError: the command may have been applied, or may still be. Trying again can
           apply it twice, so let the state recognise a command that comes again.
 
         After all but the last, the command was certainly not applied.
         """
-        (result,) = self._running.propose([command]).results
+        if not isinstance(command, bytes | bytearray | memoryview):
+            raise TypeError(f"a command is bytes, not {type(command).__name__}: encode it first")
+        commands = [bytes(command)]
+        with self._running() as node:
+            _check_member(node)
+            if self._machine.protocol < FORWARDING_PROTOCOL:
+                node.read_barrier(may_follow=True)  # it may only not have applied that yet
+            may_follow = self._machine.protocol >= FORWARDING_PROTOCOL
+            done = None
+            while done is None:
+                with suppress(AskAgainError):  # it has waited, and there is a leader now
+                    done = node.propose(commands, may_follow=may_follow)
+        (result,) = done.results
         if isinstance(result, Failure):
             raise result.error
         return result
 
     def read(self, look: Callable[[], T]) -> T:
-        """Call ``look``, which sees every command applied before this call; returns its result.
+        """Call ``look``, which sees every command that was applied anywhere before this call.
 
-        No command is applied while ``look`` runs. Raises NotLeaderError or NoLeaderError. To look
-        at the state without this is possible on every node, but may show what was true some time
-        ago.
+        Returns its result. No command is applied while ``look`` runs, so make it quick. Raises
+        NoLeaderError or NotLeaderError if no majority is reached from here, or FailedError. To look at
+        the state without this is possible too, but may show what was true some time ago.
         """
-        self._running.read_barrier()
-        with self._machine.lock:
-            return look()
+        while True:
+            with self._running() as node:
+                _check_member(node)
+                barrier = node.read_barrier(may_follow=True)
+            with self._machine.lock:
+                self._check_sound()
+                if not node.is_outdated(barrier):
+                    return look()
 
     # ---- The cluster ---------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
         """Whether this node leads, as far as it knows: another may have been elected just now."""
-        return self._node is not None and self._node.is_leader
+        node = self._node
+        return node is not None and node.is_leader and not self._is_closed
 
     def wait_for_leader(self, timeout_s: float) -> Member | None:
-        """The leader, as soon as there is one. None if there is none within ``timeout_s``."""
-        return self._running.wait_for_leader(timeout_s)
+        """The leader, as soon as there is one. None if there is none within ``timeout_s``.
+
+        A new node first waits until a cluster lets it in.
+        """
+        until_s = time.monotonic() + timeout_s
+        if not self._has_entered.wait(timeout_s):
+            return None
+        with self._running() as node:
+            return node.wait_for_leader(until_s - time.monotonic())
 
     def transfer_leadership(self) -> Member:
         """Let another node lead, for instance before this machine is maintained; returns that one.
 
-        Raises NotLeaderError, NoLeaderError, or BusyError if nobody has taken over.
+        Raises NotLeaderError or NoLeaderError unless this one leads; BusyError if nobody took over.
         """
-        return self._running.transfer_leadership()
+        with self._running() as node:
+            return node.transfer_leadership()
 
     def add_member(self, address: str) -> None:
         """Let the node at ``address`` into the cluster. Does nothing if it is a member already.
@@ -236,50 +348,52 @@ class Replica:
         It has to run, and be new. It votes as soon as it has the state. If a member has lost its
         directory, start it anew and call this: the new member then takes the place of the old one.
 
-        Raises NotLeaderError, NoLeaderError, or BusyError if nobody answers there, or another
-        change of members is under way. ValueError: the cluster is full, or the node's name is
-        taken.
+        Raises BusyError if nobody answers there, or another RaftError; after any, this may be called
+        again. ValueError: the cluster is full, the node's name is taken, or its version too old.
         """
-        node = self._running
-        host, port = _parse(address)
-        members = node.settled_membership()
-        known = next((m for m in members.members if (m.host, m.peer_port) == (host, port)), None)
-        if known is not None and node.is_alive(known.member_id):
-            return
-        try:
-            answer = node.who_listens(Member(UNKNOWN_ID, address, host, port, port, voter=False))
-        except (OSError, FrameError) as error:
-            raise BusyError(f"no node answers at {address} ({error}): start it first") from error
-        if not isinstance(answer, Hello):
-            raise BusyError(f"the node at {address} does not say who it is; try again")
-        if known is not None:
-            if known.member_id == answer.sender:
-                return
-            node.change_members(members, members.without_member(known.member_id))
-            members = node.settled_membership()
-        newcomer = Member(answer.sender, answer.node_id, host, port, port, voter=False)
-        if objection := members.objection_to(newcomer):
-            raise ValueError(objection)
-        node.change_members(members, members.with_member(newcomer))
+        with self._running():
+            self._members.change("add", address)
 
     def remove_member(self, name: str) -> None:
         """Take a node out of the cluster for good. Its directory is of no more use.
 
-        Raises NotLeaderError, NoLeaderError or BusyError. ValueError: there is no such member, or
-        it is the last.
+        Raises a RaftError. ValueError: there is no such member, or it is the last.
         """
-        node = self._running
-        members = node.settled_membership()
-        member_id = next((m.member_id for m in members.members if m.node_id == name), name)
-        if objection := members.objection_to_leaving(member_id):
-            raise ValueError(objection)
-        node.change_members(members, members.without_member(member_id))
+        with self._running():
+            self._members.change("remove", name)
 
     def status(self) -> NodeStatus:
         """How this node and its cluster are. Raises NoLeaderError while it belongs to none."""
-        return self._running.status()
+        with self._running() as node:
+            status = node.status()
+        troubles = status.trouble, self._trust.trouble(time.time())
+        return replace(status, trouble="; ".join(filter(None, troubles)))
 
 
-def _parse(address: str) -> tuple[str, int]:
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)
+def _check_member(node: RaftNode) -> None:
+    with node.driver.lock:
+        if node.driver.core.is_removed:
+            raise NoLeaderError("this node was removed from its cluster: ask a member")
+
+
+def _trust(
+    secret: str | Sequence[str], tls: TlsFiles | None, is_tls_optional: bool, transport: Transport
+) -> Trust:
+    """Raises CertificateError, TypeError or ValueError."""
+    secrets = [secret] if isinstance(secret, str) else secret
+    if not isinstance(secrets, Sequence) or not all(isinstance(each, str) for each in secrets):
+        raise TypeError("a secret is a str, or a list of them")
+    if not secrets:
+        raise ValueError('the list of secrets is empty: to have none, give ""')
+    if tls is not None and tls.authority is None:
+        raise ValueError("TLS needs the authority that has signed the nodes' certificates")
+    # All nodes without a secret share the empty one, so that they can ask each other questions.
+    known = [each.encode() for each in secrets]
+    return Trust(
+        lambda: known,
+        lambda: b"" not in known,
+        None if tls is None else Certificates(tls),
+        is_tls_optional=is_tls_optional,
+        hint=": give all nodes the same",
+        transport=transport,
+    )

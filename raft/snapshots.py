@@ -189,7 +189,7 @@ class StateKeeper:
                 self._behind_s[member_id] = time.monotonic()
                 log.warning(
                     "member=%s can't keep up: while it copied the state, the log entries that it needs "
-                    "next were deleted, so it copies the state again. Raise --max-log on all nodes",
+                    "next were deleted, so it copies the state again. Let all nodes keep a longer log",
                     member_id,
                 )
             self._wanted.add(member_id)
@@ -392,6 +392,8 @@ class StateKeeper:
 
     def _is_save_due(self) -> bool:
         log_bytes = self._save_share * self._log_bytes_max / 2
+        # Parts would only move from the log into the state, and be gone soon after.
+        log_bytes += sum(self._machine.parts.progress().values())
         if self._disk.size_bytes - self._saved_log_bytes > log_bytes:
             return True
         return time.monotonic() - self._saved_s > self._save_share * SAVE_INTERVAL_S

@@ -8,30 +8,45 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import math
 import os
 import select
 import socket
-import termios
-import time
+from typing import Any, Final, Protocol
 
-from raft.libc import DONT_WAIT, IS_LINUX, Space, send_in_steps, send_now
+from raft.libc import DONT_WAIT, IS_LINUX, Space, send_now
 from raft.tls import TlsSocket
 
+ACCEPT_LOOK_S = 0.5
 # What the kernel tells of a connection: tcp_info in tcp(7), tcp_connection_info in netinet/tcp.h of
-# macOS. The first byte is the state. _HEARD changes whenever data has come.
-if IS_LINUX:
-    _INFO, _ESTABLISHED, _HEARD = socket.TCP_INFO, 1, slice(152, 156)
-    KEEP_IDLE = socket.TCP_KEEPIDLE
-else:
-    _INFO, _ESTABLISHED, _HEARD = 0x106, 4, slice(88, 96)
-    _CLOSE_WAIT = 5  # only the other side has closed its direction
-    _UNSENT = slice(32, 36)  # how many bytes the other host does not have yet
-    KEEP_IDLE = 0x10  # TCP_KEEPALIVE
-    _DROP_TIME = 0x80  # TCP_RXT_CONNDROPTIME: TCP_USER_TIMEOUT in seconds
+# macOS. The first byte is the state.
+TCP_INFO, ESTABLISHED = (socket.TCP_INFO, 1) if IS_LINUX else (0x106, 4)
+KEEP_IDLE = socket.TCP_KEEPIDLE if IS_LINUX else 0x10  # TCP_KEEPALIVE of macOS
+_DROP_TIME = 0x80  # TCP_RXT_CONNDROPTIME of macOS: TCP_USER_TIMEOUT in seconds
 
 # ---- Listening ---------------------------------------------------------------------------------
+
+
+class Listening(Protocol):
+    """What a node uses of a socket that listens."""
+
+    def accept(self) -> tuple[socket.socket, Any]: ...
+
+    def getsockname(self) -> Any: ...
+
+    def shutdown(self, how: int, /) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class Transport(Protocol):
+    """How nodes reach each other: by ``TCP``, or in the memory of a test (``raft/testing.py``)."""
+
+    def listen(self, host: str, port: int) -> Listening:
+        """Raises AddressError."""
+
+    def dial(self, address: tuple[str, int], timeout_s: float) -> socket.socket:
+        """Raises OSError; ConnectionRefusedError only if nobody listens there."""
 
 
 class AddressError(Exception):
@@ -106,6 +121,21 @@ def dial(address: tuple[str, int], timeout_s: float) -> socket.socket:
     return sock
 
 
+class _Tcp:
+    """The transport between machines."""
+
+    dial = staticmethod(dial)
+
+    def listen(self, host: str, port: int) -> Listening:
+        sock = listen(host, port)
+        if not IS_LINUX:
+            sock.settimeout(ACCEPT_LOOK_S)  # elsewhere no cut ends a call of accept
+        return sock
+
+
+TCP: Final[Transport] = _Tcp()
+
+
 def configure(sock: socket.socket, silence_s: float, unread_s: float = 0) -> None:
     """Send without delay, and give the other side up once its host is silent for ``silence_s``.
 
@@ -136,11 +166,11 @@ def refuse_self_connection(sock: socket.socket) -> None:
     Dialling a port of this host on which nobody listens can do that: the kernel may pick the same
     port for the near end. It would then be taken when its owner wants to listen on it.
     """
-    if sock.getsockname() == sock.getpeername():
+    if sock.family != socket.AF_UNIX and sock.getsockname() == sock.getpeername():
         raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
 
 
-def cut(sock: socket.socket) -> None:
+def cut(sock: socket.socket | Listening) -> None:
     """End a connection that another thread uses. That thread notices, and closes the socket."""
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_RDWR)
@@ -168,7 +198,7 @@ def has_closed(sock: socket.socket) -> bool:
             # macOS tells of the end only if it is asked for something.
             watch.register(sock, select.POLLOUT)
             return any(events & (select.POLLHUP | select.POLLERR) for _, events in watch.poll(0))
-        return sock.getsockopt(socket.IPPROTO_TCP, _INFO, 1)[0] != _ESTABLISHED
+        return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0] != ESTABLISHED
     except (OSError, ValueError):
         return True
 
@@ -185,68 +215,6 @@ def sends_no_more(sock: socket.socket) -> bool:
     return bool(watch.poll(0))
 
 
-def sends_soon(sock: socket.socket, within_s: float) -> bool:
-    """Wait until something has arrived, or the other side has ended. False: nothing came within this time."""
-    watch = select.poll()
-    watch.register(sock, select.POLLIN)
-    return bool(watch.poll(within_s * 1000))
-
-
-def lasts(sock: socket.socket, duration_s: float) -> bool:
-    """Wait for this time. False: both directions have ended meanwhile."""
-    if IS_LINUX:
-        watch = select.poll()
-        watch.register(sock, 0)  # that is always told
-        return not watch.poll(duration_s * 1000)
-    time.sleep(duration_s)
-    if sock.family == socket.AF_UNIX:
-        return not has_closed(sock)
-    try:
-        state = sock.getsockopt(socket.IPPROTO_TCP, _INFO, 1)[0]
-    except OSError:
-        return False
-    return state in (_ESTABLISHED, _CLOSE_WAIT)
-
-
-def has_arrived(sock: socket.socket) -> bool:
-    """Whether the other side's host has all that was sent. Its program may have yet to read it.
-
-    On a Unix socket it has read it.
-    """
-    try:
-        if IS_LINUX:
-            unsent = fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4))
-        elif sock.family == socket.AF_UNIX:
-            return not has_closed(sock)
-        else:
-            unsent = sock.getsockopt(socket.IPPROTO_TCP, _INFO, _UNSENT.stop)[_UNSENT]
-    except (OSError, ValueError):  # it is closed
-        return False
-    return not any(unsent)
-
-
-def leaves_unread(sock: socket.socket, within_s: float) -> bool:
-    """Close this side. Whether the other program then ends without having read all that was sent.
-
-    It has ``within_s`` for that. If it ends later, nobody learns of it.
-    """
-    heard = _heard(sock)
-    with contextlib.suppress(OSError):
-        sock.shutdown(socket.SHUT_WR)
-    time.sleep(within_s)
-    if _heard(sock) != heard:
-        return False  # it asks for more. As this side reads no more, its own kernel has reset the connection
-    # Other errors come from the network: the program may live, and have read it.
-    return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (errno.ECONNRESET, errno.EPIPE)
-
-
-def _heard(sock: socket.socket) -> bytes:
-    """Something that changes whenever the other side has sent data."""
-    if sock.family == socket.AF_UNIX:
-        return b""  # data that nobody reads resets no such connection
-    return sock.getsockopt(socket.IPPROTO_TCP, _INFO, _HEARD.stop)[_HEARD]
-
-
 def reason(error: Exception) -> str:
     """An error in a few words, for the log."""
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
@@ -260,23 +228,6 @@ def send_without_waiting(sock: socket.socket, data: bytes) -> int:
     if sock.__class__ is TlsSocket:
         return sock.send(data, DONT_WAIT)
     return send_now(sock, data)
-
-
-def send_part(sock: socket.socket, data: memoryview) -> int:
-    """``send_without_waiting`` for longer data: others may run meanwhile."""
-    if not IS_LINUX and sock.__class__ is not TlsSocket:
-        return send_in_steps(sock, data)
-    return sock.send(data, DONT_WAIT)
-
-
-def receive_some(sock: socket.socket, bytes_max: int) -> bytes:
-    """Wait until something has arrived, and take it all: nothing is left that no poll would see.
-
-    b"" is the end. Raises OSError.
-    """
-    if isinstance(sock, TlsSocket):
-        return sock.recv_all(may_wait=True)
-    return sock.recv(bytes_max)
 
 
 class Receiver:

@@ -7,14 +7,18 @@ only what has changed.
 The file ``state`` in the node's directory, which is also what another node is sent:
 
     checksum        BLAKE2b of what follows
+    protocol        "RAFT", the protocol that the members have agreed on, how many parts
+                    of long commands follow; each of them behind its length
     position        index, term, index of the membership, length of the membership; the membership
     state           what ``State.save`` returned
 
-It is replaced whole: a crash leaves the old file or the new one.
+Until the members have agreed on a protocol, the second row is missing, so that older versions can read
+the file. It is replaced whole: a crash leaves the old file or the new one.
 """
 
 from __future__ import annotations
 
+import errno
 import struct
 import threading
 import time
@@ -22,16 +26,21 @@ from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from io import BytesIO
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raft.disk import sync_directory, write_new
 from raft.entries import Entry, EntryKind
-from raft.errors import StateError
+from raft.errors import NewerProgramNeededError, StateError
 from raft.machine import APPLY_S_MAX, StateMachine
 from raft.membership import Membership, Snapshot
+from raft.parts import Parts
+from raft.version import PROTOCOL, VERSION
 
 CHECKSUM_BYTES: Final = 16
 _POSITION: Final = struct.Struct(">QQQI")
+_MAGIC: Final = b"RAFT"  # no index is so high that a position would begin with it
+_PROTOCOL: Final = struct.Struct(">4sII")
+_LENGTH: Final = struct.Struct(">I")
 
 
 class State(Protocol):
@@ -64,6 +73,15 @@ class Failure:
         self.error = error
 
 
+class _Saved(NamedTuple):
+    """The content of the file."""
+
+    position: Snapshot
+    protocol: int
+    parts: Parts
+    data: bytes
+
+
 class StateFile(StateMachine):
     """A ``State`` with its file."""
 
@@ -73,9 +91,23 @@ class StateFile(StateMachine):
         self._state = state
         self.lock = threading.Lock()  # held to look at the state, or to change it
         self.position = Snapshot(0, 0, Membership(), 0)
+        self._protocol, self._parts = 1, Parts()
         if self._path.exists():
-            self.position, data = _decode(self._path.read_bytes())
-            state.load(data)
+            saved = _decode(self._path.read_bytes())
+            self.position = saved.position
+            self._load(saved)
+
+    def _load(self, saved: _Saved) -> None:
+        self._state.load(saved.data)
+        self._protocol, self._parts = saved.protocol, saved.parts
+
+    @property
+    def protocol(self) -> int:
+        return self._protocol
+
+    @property
+    def parts(self) -> Parts:
+        return self._parts
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
         results: list[object] = []
@@ -90,16 +122,25 @@ class StateFile(StateMachine):
                         result = self._state.apply(entry.data)
                     except Exception as error:  # noqa: BLE001  # for the caller of propose
                         result = Failure(error)
+                elif entry.kind is EntryKind.PROTOCOL:
+                    if int(entry.data) > PROTOCOL:
+                        if results:
+                            break  # it comes again, as the first
+                        raise NewerProgramNeededError(_too_new(int(entry.data)))
+                    self._protocol = max(self._protocol, int(entry.data))
                 results.append(result)
         return results
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
         with self.lock:
             data = self._state.save()
+        if not isinstance(data, bytes | bytearray):
+            raise TypeError(f"State.save has to return bytes, not {type(data).__name__}")
+        protocol, parts = self._protocol, self._parts.saved()
 
         def save() -> None:
             new = self._path.with_suffix(".new")
-            write_new(new, [_encode(position, data)])
+            write_new(new, _encode(position, protocol, parts, data))
             self._replace_with(new)
 
         return save
@@ -123,22 +164,24 @@ class StateFile(StateMachine):
         """Make the file at ``received_path`` this node's, and its state this one."""
         self._replace_with(self.received_path)
         with self.lock:
-            self._state.load(_decode(data)[1])
+            self._load(_decode(data))
 
 
 class FileReader:
     """The saved state, for another node."""
 
     def __init__(self, data: bytes) -> None:
-        self._data = data
-        self.index = _decode(data)[0].index
+        self._data: bytes | None = data
+        self.index = _decode(data).position.index
         self.size_bytes = len(data)
 
     def read(self, offset: int, bytes_max: int) -> bytes:
-        return self._data[offset : offset + bytes_max]
+        if (data := self._data) is None:
+            raise OSError(errno.EBADF, "the snapshot was closed")
+        return data[offset : offset + bytes_max]
 
     def close(self) -> None:
-        self._data = b""
+        self._data = None
 
 
 class FileWriter:
@@ -157,7 +200,7 @@ class FileWriter:
 
     def finish(self) -> Snapshot:
         data = self._file.getvalue()
-        position, _ = _decode(data)
+        position = _decode(data).position
         # Here, where a full disk only means that the state has to be sent again.
         write_new(self._machine.received_path, [data])
         return position
@@ -169,19 +212,43 @@ class FileWriter:
         self._machine.received_path.unlink(missing_ok=True)
 
 
-def _encode(position: Snapshot, data: bytes) -> bytes:
+def _too_new(protocol: int) -> str:
+    return (
+        f"the members have agreed on protocol {protocol}, and version {VERSION} of raft speaks only "
+        f"{PROTOCOL}: start the version that the others run"
+    )
+
+
+def _encode(position: Snapshot, protocol: int, parts: Sequence[bytes], data: bytes) -> list[bytes]:
+    content = [] if protocol == 1 else [_PROTOCOL.pack(_MAGIC, protocol, len(parts))]
+    for part in parts:
+        content += _LENGTH.pack(len(part)), part
     members = position.membership.encode()
     numbers = (position.index, position.term, position.membership_index, len(members))
-    content = _POSITION.pack(*numbers) + members + data
-    return blake2b(content, digest_size=CHECKSUM_BYTES).digest() + content
+    content += _POSITION.pack(*numbers), members, data
+    checksum = blake2b(digest_size=CHECKSUM_BYTES)
+    for each in content:
+        checksum.update(each)
+    return [checksum.digest(), *content]
 
 
-def _decode(file: bytes) -> tuple[Snapshot, bytes]:
-    """The position and the state. Raises StateError."""
-    checksum, content = file[:CHECKSUM_BYTES], file[CHECKSUM_BYTES:]
-    if checksum != blake2b(content, digest_size=CHECKSUM_BYTES).digest():
+def _decode(file: bytes) -> _Saved:
+    """Raises StateError."""
+    at = CHECKSUM_BYTES
+    if file[:at] != blake2b(memoryview(file)[at:], digest_size=CHECKSUM_BYTES).digest():
         raise StateError("the saved state is damaged: its checksum is wrong")
-    index, term, membership_index, length = _POSITION.unpack_from(content)
-    end = _POSITION.size + length
-    membership = Membership.decode(content[_POSITION.size : end])
-    return Snapshot(index, term, membership, membership_index), content[end:]
+    protocol, count = 1, 0
+    if file.startswith(_MAGIC, at):
+        _, protocol, count = _PROTOCOL.unpack_from(file, at)
+        at += _PROTOCOL.size
+    if protocol > PROTOCOL:
+        raise StateError(_too_new(protocol))
+    parts = []
+    for _ in range(count):
+        (length,) = _LENGTH.unpack_from(file, at)
+        at += _LENGTH.size + length
+        parts.append(file[at - length : at])
+    index, term, membership_index, length = _POSITION.unpack_from(file, at)
+    at += _POSITION.size + length
+    position = Snapshot(index, term, Membership.decode(file[at - length : at]), membership_index)
+    return _Saved(position, protocol, Parts(parts), file[at:])

@@ -90,11 +90,11 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
     core, member_id = driver.core, member.member_id
     match_index = None
     if core.role is Role.LEADER:
-        progress = core.followers.progress.get(member_id)
+        progress = core.leadership.progress.get(member_id)
         match_index = progress.match_index if progress else core.log.stable_index
     link = driver.links.get(member_id)
     state = "" if link is None else "up" if link.is_up else link.last_error or "not tried yet"
-    if state == "up" and core.role is Role.LEADER and member_id not in core.followers.answering:
+    if state == "up" and core.role is Role.LEADER and member_id not in core.leadership.answering:
         state = "connected, but silent"
     is_me = member_id == core.member_id
     silent_ticks = core.silent_ticks(member_id)
@@ -128,7 +128,7 @@ def _troubles_locked(driver: Driver) -> tuple[str, ...]:
         "" if refused.startswith(disk) else disk,  # the longer text says it too
         refused,
         driver.clock_trouble,
-        *driver.core.followers.troubles,
+        *driver.core.leadership.troubles,
         driver.keeper.trouble,
     )
 
@@ -150,11 +150,11 @@ def outage(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: i
         if silence:
             return silence
         # One round begins at each heartbeat, whether the last was answered or not.
-        if core.followers.round - core.followers.confirmed_round > 1:
+        if core.leadership.round - core.leadership.confirmed_round > 1:
             return "no majority of the voters answers"
         if not core.committed_in_own_term:
             return "this node was elected just now: no majority has confirmed it yet"
-        if core.transfer_target is not None:
+        if core.leadership.heir is not None:
             return "the leadership is being handed over"
         if core.log.commit_index - applied_index > APPLY_LAG_MAX:
             return (

@@ -1,4 +1,4 @@
-"""Reads small files that people edit. These are passwords, secrets, settings and certificates.
+"""Reads small files that people edit, such as certificates.
 
 Editors on Windows may put a byte order mark before the text. It is no part of it.
 """

@@ -64,7 +64,7 @@ class Ticker:
     def _is_calm_locked(self) -> bool:
         """Whether there is a leader, and nobody waits for anything."""
         driver, core = self._driver, self._core
-        is_led = core.leader_id is not None and core.transfer_target is None
+        is_led = core.leader_id is not None and core.leadership.heir is None
         return is_led and driver.callers.is_empty
 
     def _tick_locked(self, ticks: int, now_s: float) -> None:
@@ -78,12 +78,12 @@ class Ticker:
         if driver.lease.just_ended():
             driver.leader_changed.notify_all()
         self._fitness.tick_locked(ticks)
-        driver.replicator.payloads.resend_late(now_s)
+        driver.pieces.forget_old(now_s)
         driver.follow_locked()
         driver.callers.tick(ticks, now_s)
         self._tell_time_locked(now_s)
         # A removed member keeps its link until it has heard of that, and is gone.
-        needed = {core.leader_id, *core.followers.progress, *driver.links.connected}
+        needed = {core.leader_id, *core.leadership.progress, *driver.links.connected}
         driver.calls.extend(driver.links.end_others(core.membership, needed))
         # The system may have had no thread left for a link when it was made.
         driver.calls.extend(link.start for link in driver.links.values() if not link.has_begun)

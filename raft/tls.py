@@ -221,26 +221,18 @@ class Certificates:
     contexts from before are used.
     """
 
-    def __init__(self, files: TlsFiles) -> None:
-        """Read the files. Raises CertificateError."""
+    def __init__(self, files: TlsFiles, *, hint: str = "") -> None:
+        """Read the files. Raises CertificateError. ``hint`` tells people how to create a CA."""
         self._files = files
+        self._hint = hint
         self._contents: object = None
         self._contexts: dict[tuple[int, ssl.VerifyMode], ssl.SSLContext] = {}
         self._authorities: list[dict[str, Any]] = []
         self._refresh()
 
-    def for_clients(self, *, asks_for_certificate: bool) -> ssl.SSLContext:
-        """To accept clients, which have to show a certificate if they are asked."""
-        mode = ssl.CERT_REQUIRED if asks_for_certificate else ssl.CERT_NONE
+    def for_callers(self, mode: ssl.VerifyMode = ssl.CERT_REQUIRED) -> ssl.SSLContext:
+        """To accept connections. ``mode``: whether callers have to show a certificate, as nodes do."""
         return self._context(ssl.PROTOCOL_TLS_SERVER, mode)
-
-    def for_browsers(self) -> ssl.SSLContext:
-        """To accept clients which may show a certificate, and go on without one."""
-        return self._context(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL)
-
-    def for_callers(self) -> ssl.SSLContext:
-        """To accept other nodes, which have to show a certificate."""
-        return self._context(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED)
 
     def for_peers(self) -> ssl.SSLContext:
         """To dial other nodes."""
@@ -268,8 +260,7 @@ class Certificates:
             if side is callee and getattr(error, "verify_code", 0) == WRONG_PURPOSE:
                 why = (
                     "it is for servers only, but a node also connects to other nodes as a client. Public CAs "
-                    "do not sign certificates for both: create your own CA (cluster_manager.py --action "
-                    "certs)"
+                    f"do not sign certificates for both: create your own CA{self._hint}"
                 )
             found.append(f"other nodes refuse this node's certificate: {why}")
         else:
@@ -325,7 +316,7 @@ class Certificates:
         files = self._files
         try:
             paths = filter(None, (files.certificate, files.key, files.authority))
-            contents = [_content(path) for path in paths]
+            contents = [_content(Path(path)) for path in paths]
             if contents != self._contents:
                 self._contexts = {kind: self._read(*kind) for kind in _KINDS}
                 self._authorities = self._read_authorities()

@@ -26,7 +26,7 @@ from typing import Final
 
 from raft.frames import FrameError, Hello, Refused, encode_handshake
 from raft.handshake import receive_handshake
-from raft.sockets import dial
+from raft.sockets import TCP, Transport
 from raft.tls import HELLO_BYTE, Certificates, TlsSocket
 
 NUMBER_BYTES: Final = 16
@@ -55,6 +55,7 @@ class Trust:
         *,
         is_tls_optional: bool = False,
         hint: str = "",
+        transport: Transport = TCP,
     ) -> None:
         """``hint`` tells people what to do about a secret that does not fit."""
         self._known_secrets = known_secrets
@@ -62,6 +63,7 @@ class Trust:
         self._certificates = certificates
         self._is_tls_optional = is_tls_optional
         self.hint = hint
+        self.transport = transport
 
     @property
     def speaks_tls(self) -> bool:
@@ -76,7 +78,7 @@ class Trust:
 
     def connect(self, address: tuple[str, int], timeout_s: float) -> socket.socket:
         """A connection to another node. Raises OSError."""
-        sock = dial(address, timeout_s)
+        sock = self.transport.dial(address, timeout_s)
         if self._certificates is None:
             return sock
         try:
@@ -87,7 +89,7 @@ class Trust:
             sock.close()
             if not self._is_tls_optional:
                 raise
-            return dial(address, timeout_s)
+            return self.transport.dial(address, timeout_s)
         return sock
 
     def greet(

@@ -1,6 +1,6 @@
 """What a node does ten times a second. It runs on the thread ``raft-applier``.
 
-The leader proposes what its state machine wants by itself, such as deleting what has expired. That may
+The leader proposes what its state machine wants by itself, such as ending what has expired. That may
 be much, so it comes in lots. The next one is made when the one before it has been applied: so no lot is
 long, and none is made while the others can't keep up.
 

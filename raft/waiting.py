@@ -1,15 +1,11 @@
-"""Callers that wait, and the reads among them.
+"""A caller that waits: for its writes (``raft/writes.py``), or to read (``raft/reads.py``).
 
-A read waits until a majority has confirmed the leadership, and then until the state machine has
-applied the read index (``raft/reads.py``). ``raft/writes.py`` has the writes. Each ends exactly once:
-with its results, or with an error that says whether it may have been done.
+Each wait ends exactly once: with its results, or with an error that says whether it may have been done.
 """
 
 from __future__ import annotations
 
-from bisect import insort
 from collections.abc import Callable, Sequence
-from operator import itemgetter
 from queue import SimpleQueue
 from typing import Any
 
@@ -25,8 +21,18 @@ class Pending:
     """
 
     __slots__ = (
-        *("basis", "blind", "cluster_ms", "commands", "deadline_s", "error", "last", "may_follow"),
-        *("needs_stamp", "next", "on_done", "results", "term", "was_held"),
+        *("basis", "blind", "cluster_ms", "commands", "deadline_s", "error", "keeps_place"),
+        *(
+            "last",
+            "may_follow",
+            "needs_stamp",
+            "next",
+            "on_done",
+            "results",
+            "term",
+            "ticket",
+            "was_held",
+        ),
     )
 
     def __init__(
@@ -53,10 +59,12 @@ class Pending:
         # Where a write stands in the log: the first of its entries that is not applied, and the last.
         # A read has next 0, and last is the least index that it must see.
         self.next = self.last = 0
+        # A read waits for the round, or on a follower the question, with this number. 0: for neither.
+        self.ticket = 0
         # For a read on a follower: what time it is, as the leader said. None: this node leads, and
         # its own clock is right.
         self.cluster_ms: int | None = None
-        self.blind = False
+        self.blind = self.keeps_place = False  # of a write: see ``RaftNode.propose_later``
         self.was_held = False  # a write had to wait for a leader: its caller may be gone
         self.results: list[Any] = []
         self.error: RaftError | None = None
@@ -71,80 +79,11 @@ class Pending:
         self.on_done(self)
 
 
-class Reads:
-    """All reads under way, the oldest first.
-
-    Most methods return those that have ended by what the caller tells; the caller then calls
-    ``finish`` on each, after it has let go of the lock. No lock of its own: the node's.
-    """
-
-    def __init__(self) -> None:
-        # Some still wait for a read index; the others have one, and stand in _at too until it is
-        # applied.
-        self._all: dict[Pending, None] = {}
-        self._at: list[tuple[int, Sequence[Pending]]] = []  # by read index
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether nobody waits."""
-        return not self._all
-
-    def __contains__(self, reader: Pending) -> bool:
-        """Whether this one still waits."""
-        return reader in self._all
-
-    def add(self, reader: Pending) -> None:
-        """A read that has no read index yet. One that begins anew keeps its place."""
-        self._all[reader] = None
-
-    def reached(self, applied_index: int) -> list[Pending]:
-        """The state machine has come this far, by entries or by a state that it was sent."""
-        done: list[Pending] = []
-        while self._at and self._at[0][0] <= applied_index:
-            done += self.take(self._at.pop(0)[1])
-        return done
-
-    def confirmed(
-        self, read_index: int, readers: Sequence[Pending], applied_index: int
-    ) -> list[Pending]:
-        """A majority has confirmed the leadership since these reads began: this is their read index."""
-        read_index = max(read_index, *(reader.last for reader in readers))
-        for reader in readers:
-            reader.last = read_index
-        if read_index <= applied_index:
-            return self.take(readers)
-        insort(self._at, (read_index, readers), key=itemgetter(0))
-        return []
-
-    def take(self, readers: Sequence[Pending]) -> list[Pending]:
-        """Those of them that still wait, each once: they wait no longer."""
-        done: list[Pending] = []
-        for reader in readers:
-            # It may have been given up meanwhile, which the core does not know.
-            if reader in self._all:
-                del self._all[reader]
-                done.append(reader)
-        return done
-
-    def late(self, now_s: float, error: RaftError) -> list[Pending]:
-        """Those whose deadline has passed: they end with this error."""
-        late: list[Pending] = []
-        while self._all and (reader := next(iter(self._all))).deadline_s <= now_s:
-            del self._all[reader]
-            late.append(reader)
-            reader.error = error
-        return late
-
-    def restart(self) -> list[Pending]:
-        """All of them, which are to begin anew: their read indexes are void."""
-        self._at.clear()
-        return [*self._all]
-
-    def take_all(self) -> list[Pending]:
-        """End them all."""
-        reads = self.restart()
-        self._all.clear()
-        return reads
+def ended(waiting: list[Pending], error: RaftError) -> list[Pending]:
+    """These, which end with this error."""
+    for pending in waiting:
+        pending.error = error
+    return waiting
 
 
 def wait_for(begin: Callable[[Callable[[Pending], None]], None]) -> Pending:

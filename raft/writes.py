@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 from raft.entries import Entry, EntryKind
 from raft.errors import AskAgainError, OutcomeUnknownError, OutdatedError, RaftError
-from raft.waiting import Pending
+from raft.waiting import Pending, ended
 
 # What leaves in one message, unless a single write has more.
 PARCEL_BYTES_MAX: Final = 1024 * 1024
@@ -90,7 +90,7 @@ class Writes:
         """The one that waits longest."""
         pending = self._waiting.popleft()
         self.waiting_bytes -= pending.size_bytes
-        pending.needs_stamp = True  # by the time that it says, a key could end too early
+        pending.needs_stamp = True  # the time that it says is old by now
         return pending
 
     def take_parcel(self) -> Sequence[Pending]:
@@ -194,7 +194,7 @@ class Writes:
             late.append(self._placed.popleft())
         while self._handed and self._handed[0].writes[-1].deadline_s <= now_s:
             late += self._handed.popleft().writes
-        return _ended(late, error) + self.refuse(unsent_error, now_s)
+        return ended(late, error) + self.refuse(unsent_error, now_s)
 
     def refuse(self, error: RaftError, now_s: float) -> list[Pending]:
         """End those that wait, and have a deadline before this, with an error that says: not done."""
@@ -211,7 +211,7 @@ class Writes:
         """
         recalled = [p for p in self._waiting if p.was_held and not p.results]
         self._remove(recalled)
-        return _ended(recalled, AskAgainError())
+        return ended(recalled, AskAgainError())
 
     def _remove(self, writes: Sequence[Pending]) -> None:
         for pending in writes:
@@ -236,24 +236,18 @@ class Writes:
             )
         for pending in self._placed:
             pending.blind = False  # another leader may replace what is on this node's disk
-        return _ended(failed, error)
+        return ended(failed, error)
 
     def fail(self, error: RaftError, unsent_error: RaftError) -> list[Pending]:
         """End all: nobody here will learn what becomes of them."""
         failed = [*self._placed, *chain.from_iterable(p.writes for p in self._handed)]
         self._placed.clear()
         self._handed.clear()
-        return _ended(failed, error) + self.refuse(unsent_error, float("inf"))
+        return ended(failed, error) + self.refuse(unsent_error, float("inf"))
 
 
 def _refused(writes: list[Pending], error: RaftError) -> list[Pending]:
     """A definite error says that nothing was done. The first commands of some may have been."""
     for pending in writes:
         pending.error = error if not pending.results else OutcomeUnknownError(str(error))
-    return writes
-
-
-def _ended(writes: list[Pending], error: RaftError) -> list[Pending]:
-    for pending in writes:
-        pending.error = error
     return writes

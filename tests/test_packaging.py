@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -112,6 +113,29 @@ def test_client_library_alone_needs_the_standard_library_only(installed: Install
 
     with pytest.raises(AssertionError, match="kv-cluster: this Python has no psutil: pip install"):
         installed.run(sys.executable, "-S", installed.program("kv-cluster"), "--action=status")
+
+
+def test_library_is_a_distribution_of_its_own(tmp_path: Path) -> None:
+    """With its licence and its README, and without the store or any other package."""
+    source, site = shutil.copytree(ROOT / "raft", tmp_path / "source"), tmp_path / "site"
+    offline = ("--no-index", "--no-build-isolation", f"--target={site}")
+    run_program((sys.executable, "-m", "pip", "install", *offline, source), tmp_path, os.environ)
+    program = """
+from importlib.metadata import distribution
+import raft, raft.testing
+it = distribution("durable-raft")
+assert (it.version, it.requires) == (raft.VERSION, None)
+assert "raft.Replica" in it.metadata["Description"] and it.read_text("licenses/LICENSE")
+class Nothing(raft.State):
+    apply, save = staticmethod(len), staticmethod(bytes)
+with raft.testing.Cluster(Nothing) as cluster:
+    print(cluster.replicas[2].propose(b"four"))
+"""
+
+    said = run_program((sys.executable, "-S", "-c", program), tmp_path, {"PYTHONPATH": str(site)})
+
+    assert said.splitlines()[-1] == "4"
+    assert {p.name for p in site.glob("*/*.py")} == {p.name for p in (ROOT / "raft").glob("*.py")}
 
 
 def answers(client: KVStoreClient) -> bool:

@@ -58,8 +58,8 @@ PURE: Final = (
     "kvstore.scripts.read_ahead",
     *("kvstore.state.eviction", "kvstore.state.exactly_once", "kvstore.state.payload"),
     *("kvstore.state.store", "raft.audit", "raft.core", "raft.election_timer", "raft.entries"),
-    *("raft.errors", "raft.followers", "raft.frames", "raft.learners", "raft.log"),
-    *("raft.membership", "raft.messages", "raft.pieces", "raft.reads", "raft.ready"),
+    *("raft.errors", "raft.leadership", "raft.frames", "raft.learners", "raft.log"),
+    *("raft.membership", "raft.messages", "raft.parts", "raft.pieces", "raft.reads", "raft.ready"),
 )
 IMPURE_IMPORTS = {
     *("asyncio", "concurrent", "multiprocessing", "queue", "sched", "subprocess", "threading"),
@@ -194,6 +194,13 @@ def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None
 
     assert files
     assert not foreign
+
+
+def test_library_does_not_speak_of_the_store() -> None:
+    """Its users have neither its programs, its flags and its pages, nor its words."""
+    words = r"kv_?-?store|cluster_manager|docs/|Redis|\b(primar|secondar)(y|ies)\b| --[a-z]{3}|the store"
+
+    assert not _lines_with(re.compile(words), [*(ROOT / "raft").glob("*.*")])
 
 
 # ---- Purity ------------------------------------------------------------------------------------

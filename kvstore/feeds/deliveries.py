@@ -219,7 +219,7 @@ class Deliveries:
         if not self._node.is_leader:
             self._silent_since_s.pop(courier, None)  # others may hear from it meanwhile
             return False
-        runs = self._node.runs(*courier)
+        runs = self._node.peers.runs(*courier)
         if runs is None:
             since_s = self._silent_since_s.setdefault(courier, time.monotonic())
             return time.monotonic() - since_s > self._patience_s

@@ -25,7 +25,8 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Pieces, reply_size_bytes
-from raft.sockets import Receiver, cut, send_part, send_without_waiting
+from kvstore.sockets import send_part
+from raft.sockets import Receiver, cut, send_without_waiting
 
 log = logging.getLogger(__name__)
 

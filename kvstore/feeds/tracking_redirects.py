@@ -181,7 +181,7 @@ class Redirects:
             self._lose(self._lost.popleft())
 
     def _tell(self, member_id: MemberId, *words: bytes) -> bool:
-        return self._node.tell(member_id, encode_payload(0, words), level=ALL_NODES_LEVEL)
+        return self._node.peers.tell(member_id, encode_payload(0, words), level=ALL_NODES_LEVEL)
 
     def _end(self, names: Iterable[bytes]) -> None:
         for name in names:

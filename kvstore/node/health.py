@@ -212,7 +212,7 @@ class HealthChecks:
             if answer.get("cluster_id") == identity.cluster_id:
                 port, peer_port = int(str(answer["port"])), int(str(answer["peer_port"]))
                 host = str(answer["host"])
-                self._node.meet(known._replace(host=host, port=port, peer_port=peer_port))
+                self._node.peers.meet(known._replace(host=host, port=port, peer_port=peer_port))
 
     # ---- Other clusters ----
 
@@ -225,7 +225,7 @@ class HealthChecks:
         members = {
             (member.host, member.port)
             for member in self._node.membership.members
-            if self._node.is_alive(member.member_id)
+            if self._node.peers.is_alive(member.member_id)
         }
         named = self._settings.join if self._settings.join_is_given else ()
         found = ""
@@ -262,7 +262,7 @@ class HealthChecks:
             self._unremoved_s = time.monotonic()
         # Wait for a while: the leader that says so may be about to lose the leadership, and with it
         # the entry that removes this node.
-        if self._node.is_removed or time.monotonic() - self._unremoved_s > timeout_s:
+        if self._node.driver.core.is_removed or time.monotonic() - self._unremoved_s > timeout_s:
             log.error(
                 "this node was removed from the cluster, so it stops. To let it join again, move its "
                 "data directory away first"

@@ -20,4 +20,4 @@ def arrived(client: Client, requests: Sequence[Item]) -> None:
     elif type(item := requests[-1]) is list:
         last.command = commands.full_name_of(item)
     last.at_s = time.monotonic()
-    last.leader_changes = client.service.node.leader_changes
+    last.leader_changes = client.service.node.driver.leader_changes

@@ -163,8 +163,8 @@ class Batch:
     def start(self) -> None:
         """Propose the writes, and ask for the reads. Requests that are refused go back."""
         self._plain_writes = None
-        if self._leader_changes != self._service.node.leader_changes:
-            self._leader_changes = self._service.node.leader_changes
+        if self._leader_changes != self._service.node.driver.leader_changes:
+            self._leader_changes = self._service.node.driver.leader_changes
             for blind in [*self._writes]:
                 self._gather(self._writes.pop(blind), self._bases.pop(blind), blind)
         for may_follow in self._reads.keys() - self._reads_under_way:

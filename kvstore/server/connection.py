@@ -57,16 +57,9 @@ from kvstore.server.pipeline import begun_transaction
 from kvstore.server.request import Request
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
+from kvstore.sockets import leaves_unread, receive_some, sends_soon
 from kvstore.state.store import Result
-from raft.sockets import (
-    Receiver,
-    configure,
-    cut,
-    leaves_unread,
-    receive_some,
-    send_without_waiting,
-    sends_soon,
-)
+from raft.sockets import Receiver, configure, cut, send_without_waiting
 from raft.tls import TlsSocket
 
 log = logging.getLogger(__name__)

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import json
 import socket
+import ssl
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -98,9 +99,9 @@ class HttpPort(Port):
             _Handler(place, request, client_address, self)
         elif request.recv(1, socket.MSG_PEEK) == HELLO_BYTE:
             if self.settings.tls_auth_clients:
-                context = self._certificates.for_browsers()
+                context = self._certificates.for_callers(ssl.CERT_OPTIONAL)
             else:
-                context = self._certificates.for_clients(asks_for_certificate=False)
+                context = self._certificates.for_callers(ssl.CERT_NONE)
             encrypted = place.encrypt(context)
             encrypted.shake_hands(IDLE_S)
             _Handler(place, encrypted, client_address, self)
@@ -176,7 +177,7 @@ class _Handler(HttpRequest):
         fields["user"] = client.user.name if client.user else ""
         fields["http_port"] = service.settings.http_port
         fields["clients"] = len(service.clients)
-        fields["leader_changes"] = service.node.leader_changes
+        fields["leader_changes"] = service.node.driver.leader_changes
         fields["history"] = [
             sample._asdict() for sample in list(service.statistics.history.samples)
         ]

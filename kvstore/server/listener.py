@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import socket
+import ssl
 import threading
 import time
 from collections.abc import Callable
@@ -190,7 +191,8 @@ class TCPServer(Port):
         try:
             request.settimeout(TLS_HANDSHAKE_S)
             if request.recv(1, socket.MSG_PEEK) == HELLO_BYTE:
-                context = certificates.for_clients(asks_for_certificate=settings.tls_auth_clients)
+                mode = ssl.CERT_REQUIRED if settings.tls_auth_clients else ssl.CERT_NONE
+                context = certificates.for_callers(mode)
                 encrypted = place.encrypt(context)
                 encrypted.shake_hands(TLS_HANDSHAKE_S)
                 encrypted.settimeout(None)

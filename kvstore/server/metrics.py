@@ -64,7 +64,7 @@ class _Collector:
             durations.add_metric([kind], *_histogram(timer))
         yield durations
         writes = Histogram("kv_log_write_duration_seconds", "Writes of the log, with their syncs.")
-        writes.add_metric([], *_histogram(service.node.disk_writes))
+        writes.add_metric([], *_histogram(service.node.driver.writer.writes))
         yield writes
         for name, text, total in _counters(service):
             yield CounterMetricFamily(name, text, value=total)
@@ -135,7 +135,11 @@ def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
     yield "kv_evicted_keys", "Keys that were deleted to make room.", lost["evicted"]
     yield "kv_keyspace_hits", "Keys that reads found.", service.store.moment.hits
     yield "kv_keyspace_misses", "Keys that reads missed.", service.store.moment.misses
-    yield "kv_leader_changes", "New primaries that this node has seen.", service.node.leader_changes
+    yield (
+        "kv_leader_changes",
+        "New primaries that this node has seen.",
+        service.node.driver.leader_changes,
+    )
 
 
 def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, float]]:
@@ -153,8 +157,8 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
     yield "kv_log_entries", "In the log.", status.last_index - status.first_index + 1
     yield "kv_voters", "Members that vote.", status.voters
     yield "kv_failures_tolerated", "How many more voters may fail.", status.failures_tolerated
-    yield "kv_log_bytes", "What the log takes on its disk.", service.node.log_bytes
-    yield "kv_disk_free_bytes", "Room for the log.", service.node.bytes_free()
+    yield "kv_log_bytes", "What the log takes on its disk.", service.node.disk.size_bytes
+    yield "kv_disk_free_bytes", "Room for the log.", service.node.disk.bytes_free()
     yield "kv_connected_clients", "Connections of clients now.", len(service.clients)
     yield "kv_uptime_seconds", "Since the start.", time.monotonic() - service.statistics.started_s
 

@@ -133,7 +133,7 @@ class ReplicatedState:
         client = self._client
         if client.is_served:
             # It may have asked another node by now.
-            return client.link.has_left() or self._node.is_stopping
+            return client.link.has_left() or self._node.driver.stopping
         return isinstance(error, NotLeaderError) and not client.may_be_served
 
     def await_level(self, needed: int) -> KVError | None:

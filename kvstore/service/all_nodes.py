@@ -184,7 +184,7 @@ class AllNodes:
         assert threading.current_thread() is not self._thread, "whoever answers asks nobody"
         text = _encoded([question.name, *words])
         patience_s = LIMIT_S + len(text) / SLOW_BYTES_S
-        asked = _Asked(b"%d" % next(self._numbers), patience_s, self._node.others())
+        asked = _Asked(b"%d" % next(self._numbers), patience_s, self._node.peers.others())
         until_ms = self._node.cluster_clock.now_ms() + round(1000 * patience_s)
         self._asked[asked.number] = asked
         asked.awaited = {
@@ -287,7 +287,7 @@ class AllNodes:
             yield word
             if time.monotonic() > told_s + SIGN_S:
                 told_s = time.monotonic()
-                self._node.tell(asked.sender, sign, level=ALL_NODES_LEVEL)
+                self._node.peers.tell(asked.sender, sign, level=ALL_NODES_LEVEL)
 
     # ---- Any thread ----
 
@@ -297,7 +297,7 @@ class AllNodes:
         for part, start in enumerate(starts):
             data = text[start : start + PIECE_BYTES]
             notice = _Piece(me, number, until_ms, part, len(starts), data).encode(kind)
-            if not self._node.tell(to, notice, level=ALL_NODES_LEVEL):
+            if not self._node.peers.tell(to, notice, level=ALL_NODES_LEVEL):
                 return False
         return True
 

@@ -92,7 +92,7 @@ def settled_status(service: Service) -> NodeStatus:
 
 
 def _has_live_master(service: Service, told: NodeStatus) -> bool:
-    return told.leader is not None and service.node.is_alive(told.leader.member_id)
+    return told.leader is not None and service.node.peers.is_alive(told.leader.member_id)
 
 
 # ---- What the leader does ------------------------------------------------------------------------
@@ -125,5 +125,5 @@ class Announcer:
         now_s = self._clock()
         if self._missing_since_s is None:
             self._missing_since_s = now_s
-        is_alive = self._service.node.is_alive(announced.member.member_id)
+        is_alive = self._service.node.peers.is_alive(announced.member.member_id)
         return now_s - self._missing_since_s >= (CUT_OFF_S if is_alive else DEAD_S)

@@ -204,7 +204,7 @@ class Client:
 
         It may have sent the same request to another node, so here it must not be done any more.
         """
-        changes = self.service.node.leader_changes
+        changes = self.service.node.driver.leader_changes
         return self.last.leader_changes != changes and self.is_served and self.link.has_left()
 
     def describe(self, request: Argv = ()) -> str:

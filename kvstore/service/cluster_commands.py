@@ -284,7 +284,7 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     members = node.settled_membership()
     known = members.get(newcomer.member_id)
     if known is not None:
-        if node.is_alive(known.member_id, but_for=boot_id):
+        if node.peers.is_alive(known.member_id, but_for=boot_id):
             raise BadRequestError(
                 f"{known.node_id} is already running as the same member, at {known.host}:{known.port}: "
                 "never start a copy of a data directory"
@@ -294,7 +294,7 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
             move(node, moved)
         return
     former = _named(members, newcomer.node_id)
-    if former is not None and not node.is_alive(former.member_id):
+    if former is not None and not node.peers.is_alive(former.member_id):
         log.warning("node=%s returns as a new member: the old one is removed", former.node_id)
         node.change_members(members, members.without_member(former.member_id))
         members = node.settled_membership()
@@ -308,14 +308,14 @@ def _dial_back(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     firewall can be opened. It also needs a program that knows what the members have agreed on.
     """
     try:
-        answer = node.who_listens(newcomer)
+        answer = node.peers.who_listens(newcomer)
     except (OSError, FrameError, ValueError) as error:  # ValueError: no host can have that name
         found = getattr(error, "strerror", None) or str(error)
     else:
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
             # Program 0.1.0 lets a connection wait while it joins.
             program = answer.program if isinstance(answer, Hello) else FIRST_PROGRAM
-            if program.level >= (level := node.agreed_level):
+            if program.level >= (level := node.driver.machine.level):
                 return
             raise BusyError(
                 f"{newcomer.node_id} runs program {program.version} of level {program.level}, or does "

@@ -194,7 +194,7 @@ class SwitchNews:
     def look(self) -> None:
         """Called again and again, by one thread."""
         service, (changes, _) = self._service, self._seen
-        seen = service.node.leader_changes, announced_master(service.store)
+        seen = service.node.driver.leader_changes, announced_master(service.store)
         if seen == self._seen:
             return
         status = told_status(service)

@@ -45,7 +45,7 @@ class Feeds:
         """Do PUBLISH or SPUBLISH for listeners at any node; how many listen at this one."""
         kind = Kind.SHARD if argv[0].upper() == b"SPUBLISH" else Kind.CHANNEL
         notice = encode_payload(0, [kind.value, *argv[1:]])
-        hand_on = partial(self._node.tell_others, notice)
+        hand_on = partial(self._node.peers.tell_others, notice)
         return self.pubsub.publish(argv[1], argv[2], kind, hand_on=hand_on)
 
     def notify(self, classes: str) -> None:

@@ -120,13 +120,13 @@ def _persistence(service: Service) -> Section:
         "aof_last_bgrewrite_status": "ok",
         "aof_rewrites": 0,
         "aof_rewrites_consecutive_failures": 0,
-        "aof_last_write_status": "err" if service.node.room_trouble() else "ok",
+        "aof_last_write_status": "err" if service.node.driver.callers.room_trouble else "ok",
         "aof_last_cow_size": 0,
         "module_fork_in_progress": 0,
         "module_fork_last_cow_size": 0,
     }
     if rows["aof_enabled"]:
-        rows |= {"aof_current_size": service.node.log_bytes, "aof_pending_rewrite": 0}
+        rows |= {"aof_current_size": service.node.disk.size_bytes, "aof_pending_rewrite": 0}
     return rows
 
 

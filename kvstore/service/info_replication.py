@@ -72,10 +72,10 @@ def _link(service: Service, status: NodeStatus, primary: Member | None) -> dict[
     rows |= {
         "master_link_status": "up" if primary else "down",
         "master_last_io_seconds_ago": int(heard_s),
-        "master_sync_in_progress": int(service.node.is_receiving_state),
+        "master_sync_in_progress": int(service.node.driver.keeper.is_receiving),
     }
     if primary is None:
-        rows["master_link_down_since_seconds"] = int(service.node.leaderless_s)
+        rows["master_link_down_since_seconds"] = int(service.node.driver.callers.leaderless_s)
     return rows
 
 

@@ -49,7 +49,7 @@ class UseNotices:
         if store.agreement.level < KEY_USES_LEVEL:
             uses.forget()  # older nodes tell nothing, and would end at such a notice
             return
-        gaps = self._node.notice_gaps
+        gaps = self._node.peers.notice_gaps
         if not gaps:
             return  # there is no other node
         marks = [*used]
@@ -76,7 +76,7 @@ class UseNotices:
         head = kind + b"%d" % uses.counts
         # An older program that is started here by mistake has to live to say so.
         notice = encode_payload(0, [USES, head + one, other])
-        self._node.tell_others(notice, level=KEY_USES_LEVEL)
+        self._node.peers.tell_others(notice, level=KEY_USES_LEVEL)
 
     def hear(self, one: bytes, other: bytes) -> None:
         """Another node has told this."""

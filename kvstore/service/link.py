@@ -8,9 +8,10 @@ from functools import cached_property
 
 from kvstore.access.access import is_loopback
 from kvstore.settings.address import Address
+from kvstore.sockets import has_arrived, lasts
 from raft.loop import Loop
 from raft.poll import ENDS
-from raft.sockets import cut, has_arrived, has_closed, lasts, sends_no_more
+from raft.sockets import cut, has_closed, sends_no_more
 from raft.tls import TlsSocket
 
 

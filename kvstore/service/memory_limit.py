@@ -103,7 +103,7 @@ class MemoryLimit:
 
         The caller holds the store lock.
         """
-        before, self._taken_bytes = self._taken_bytes, self._node.taken_bytes
+        before, self._taken_bytes = self._taken_bytes, self._node.driver.callers.taken_bytes
         return self._evictions(2 * (self._taken_bytes - before))
 
     def _evictions(self, bytes_max: int) -> list[Write]:

@@ -205,7 +205,7 @@ class Statistics:
         if now_s - began_s < SLOW_WRITE_S or now_s - self._slow_logged_s < SLOW_WRITE_S:
             return
         self._slow_logged_s = now_s
-        phases = self._node.phases(last_index, began_s, now_s)
+        phases = self._node.driver.applier.milestones.phases(last_index, began_s, now_s)
         # A write that was refused, as without a primary, has no phases.
         where = "".join(f" {k}={v:.3f}" for k, v in phases._asdict().items()) if phases else ""
         name = printable(acting(first)[0]).upper()

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from kvstore.protocol.commands import INTERNAL
 from kvstore.state.jobs import decode_answer
-from kvstore.state.payload import decode_payload, stamp_of
+from kvstore.state.payload import decode_payload, restamped, stamp_of
 from kvstore.state.rescue import apply_entry
 from kvstore.state.snapshots import find_header, load_copy, read_header
 from kvstore.state.state_rows import StateDbError, StateHeader
@@ -26,8 +26,16 @@ from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import decode_exec
 from raft.disk_format import DataDirError, decode_identity
 from raft.entries import Entry, EntryKind
-from raft.kept_log import MemberLog, committed, member_log, parts_after, read_part, term_at
+from raft.kept_log import (
+    MemberLog,
+    committed,
+    member_log,
+    parts_after,
+    read_part,
+    term_at,
+)
 from raft.membership import MemberId, Membership
+from raft.parts import Parts
 
 # A deletion is worth a word if it took at least this share of all keys, and so many.
 _LARGE_SHARE: Final = 0.1
@@ -126,7 +134,8 @@ class Replay:
         for part in parts_after(self._past.logs, self._base.applied_index):
             entries = read_part(part)
             for at, entry in enumerate(entries):
-                moment_ms = _moment_of(entry, store)
+                joined = store.parts.joined(entry, restamped)
+                moment_ms = _moment_of(joined, store)
                 if moment_ms > self._unix_ms:
                     self._check_committed(header, store.applied_index)
                     self._note_next(entries[at:], store)
@@ -134,7 +143,7 @@ class Replay:
                 keys_before = len(store)
                 header = apply_entry(header, store, entry)
                 if (gone := keys_before - len(store)) >= _LARGE_KEYS:
-                    self._note_deletion(entry, moment_ms, gone, keys_before)
+                    self._note_deletion(joined, moment_ms, gone, keys_before)
             self._progress(moment_ms)
         if store.applied_index < self._past.logs[0].last[1]:
             raise GapError("a part of the log before that moment is missing")
@@ -159,10 +168,13 @@ class Replay:
             )
 
     def _note_next(self, entries: Sequence[Entry], store: KeyValueStore) -> None:
+        parts = Parts(store.parts.saved())  # a copy, which goes on
         for entry in entries:
-            if commands := _commands_of(entry):
-                self.next = PastWrite(_moment_of(entry, store), commands)
+            joined = parts.joined(entry, restamped)
+            if commands := _commands_of(joined):
+                self.next = PastWrite(_moment_of(joined, store), commands)
                 return
+            parts.apply([entry], lambda _: [None], restamped)
 
     def _note_deletion(self, entry: Entry, moment_ms: int, gone: int, keys_before: int) -> None:
         if gone >= _LARGE_SHARE * keys_before and (commands := _commands_of(entry)):

@@ -10,11 +10,13 @@ The manager does this on its own machine, to a file. The nodes stay as they are.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, nullcontext
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from kvstore.state.payload import restamped
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_rows import StateHeader
 from kvstore.state.store import KeyValueStore
@@ -53,7 +55,7 @@ def write_changed(backup: Path | None, to: Path, change: StateChange) -> None:
         header = StateHeader.of(
             flush, header.applied_term, header.membership, header.membership_index
         )
-        state.save(header, flush.slices(nullcontext()))
+        state.save(header, flush.slices(nullcontext()), flush.parts)
         store.end_flush(saved=True)
         with closing(state.open_snapshot()) as reader, create(to) as file:
             file.writelines(reader.chunks())
@@ -65,11 +67,17 @@ def apply_entry(header: StateHeader, store: KeyValueStore, entry: Entry) -> Stat
     """The header for ``store`` after this entry, which is applied here."""
     if entry.index != store.applied_index + 1 or entry.term < header.applied_term:
         raise ValueError(f"the log has changed at entry {entry.index} while it was read")
-    if entry.kind is EntryKind.COMMAND:
-        store.apply(entry.index, entry.data)
-    else:
-        store.skip(entry.index)
+    store.parts.apply([entry], partial(_apply, store), restamped)
     header = header._replace(applied_term=entry.term)
     if entry.kind is EntryKind.MEMBERSHIP:
         header = header._replace(membership=entry.data, membership_index=entry.index)
     return header
+
+
+def _apply(store: KeyValueStore, entries: Sequence[Entry]) -> list[None]:
+    ((index, _, kind, data),) = entries
+    if kind is EntryKind.COMMAND:
+        store.apply(index, data)
+    else:
+        store.skip(index)
+    return [None]

@@ -10,7 +10,8 @@ Rule 4: ``state.db`` is created and replaced whole, by renaming a file that is c
 
 The files in a member's data directory, beside the log:
 
-    state.db        sqlite: the header, the agreement, rows for keys and sessions, changes of keys
+    state.db        sqlite: the header, the agreement, rows for keys and sessions, changes of keys,
+                    parts of long commands
     new.db          the same, while it is created or folded
     incoming.db     a snapshot that is being received
     outgoing.db     a copy that is being made; it loses its name when it is complete
@@ -116,8 +117,12 @@ class StateDb:
                 connection, self._path, state_rows.WHAT_TO_DO
             ).applied_index
 
-    def save(self, header: StateHeader, slices: Iterable[Slice]) -> None:
-        """Save these rows in one transaction. They are on the disk when this returns.
+    def save(
+        self, header: StateHeader, slices: Iterable[Slice], parts: Iterable[bytes] = ()
+    ) -> None:
+        """Save these rows, and all ``parts`` of long commands, in one transaction.
+
+        They are on the disk when this returns.
 
         Raises OSError, StateDbError, and whatever ``slices`` raises. Then the old state is still
         there, or the new one is but may not be synced. Either way it can be tried again.
@@ -138,6 +143,7 @@ class StateDb:
                     snapshots.failpoint("save-rows-written")
                 if in_place:
                     state_rows.fold(connection, "main")
+                state_rows.write_parts(connection, parts)
                 state_rows.write_header(connection, header)
                 snapshots.failpoint("save-header-written")
                 connection.execute("COMMIT")

@@ -32,10 +32,12 @@ from kvstore.state.state_file import StateDb
 from kvstore.state.state_rows import StateHeader
 from kvstore.state.store import Flush, KeyValueStore, Result
 from kvstore.state.upkeep import purge_request
+from kvstore.version import PARTS_LEVEL
 from raft import machine
 from raft.entries import Entry, EntryKind
 from raft.errors import NewerProgramNeededError, StateError
 from raft.membership import Membership, Snapshot
+from raft.parts import Parts
 from raft.waiting import Pending
 
 log = logging.getLogger(__name__)
@@ -181,7 +183,7 @@ class StoreMachine(machine.StateMachine):
     def _save(self, store: KeyValueStore, header: StateHeader, flush: Flush) -> None:
         saved = False
         try:
-            self._file.save(header, flush.slices(self.lock))
+            self._file.save(header, flush.slices(self.lock), flush.parts)
             saved = True
         finally:
             with self.lock:
@@ -243,6 +245,14 @@ class StoreMachine(machine.StateMachine):
     def level(self) -> int:
         return self.store.agreement.level
 
+    @property
+    def protocol(self) -> int:
+        return min(self.level, PARTS_LEVEL)  # up to there each level has brought its protocol
+
+    @property
+    def parts(self) -> Parts:
+        return self.store.parts
+
     def is_busy(self, wait_s: float) -> bool:
         is_free = self.lock.acquire(timeout=wait_s)
         if is_free:
@@ -299,6 +309,10 @@ class StoreMachine(machine.StateMachine):
 
     def require_program(self) -> None:
         self.store.require_program()
+
+    @property
+    def refused_when_short(self) -> str:
+        return "all but deletions"
 
     def bytes_free(self) -> int:
         return self._file.bytes_free()

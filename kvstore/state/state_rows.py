@@ -28,10 +28,11 @@ from kvstore import manual
 from kvstore.data.changes import KeyRow, SessionRow, Slice, Table
 from kvstore.state.replica_stream import SavedStream, StreamMark
 from kvstore.state.store import LEVEL_1, Agreement, Flush, KeyValueStore
-from kvstore.version import BLOCKS_LEVEL, PROGRAM
+from kvstore.version import BLOCKS_LEVEL, PARTS_LEVEL, PROGRAM
 from raft.errors import StateError
+from raft.parts import NAME_BYTES
 
-FORMATS: Final = (1, 4, 5)
+FORMATS: Final = (1, 4, 5, 6)
 _APPLICATION_ID: Final = 0x4B565354  # "KVST", which file(1) can show
 BEGINNING_BYTES: Final = 72  # up to the end of that
 
@@ -96,6 +97,7 @@ CREATE TABLE stream(
     beat_offset INTEGER NOT NULL, beat_checksum INTEGER NOT NULL,
     tail BLOB NOT NULL, digest BLOB NOT NULL)
 """,
+    6: "CREATE TABLE part(name BLOB NOT NULL UNIQUE, digest BLOB NOT NULL, data BLOB NOT NULL)",
 }
 # In ``change``, the version of a key that is gone. No write has it.
 _GONE: Final = 0
@@ -122,7 +124,7 @@ class UnknownStateVersionError(StateDbError):
         super().__init__(
             path,
             f"format version {version}, and version {PROGRAM.version} of this program reads only "
-            "versions 1, 4 and 5",
+            "versions 1, 4, 5 and 6",
             "Start the version of the program that wrote it.",
         )
 
@@ -240,7 +242,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
 def format_of(header: StateHeader) -> int:
     """The format that all members can read."""
     level = header.agreement.level
-    return 1 if level == 1 else 4 if level < BLOCKS_LEVEL else 5
+    return 1 if level == 1 else 4 if level < BLOCKS_LEVEL else 5 if level < PARTS_LEVEL else 6
 
 
 def raise_format(connection: sqlite3.Connection, to: int) -> None:
@@ -303,6 +305,34 @@ def _read_stream(connection: sqlite3.Connection) -> SavedStream | None:
     if digest != _digest_of_stream(stream):
         raise ValueError("a wrong checksum")
     return stream
+
+
+# ---- Parts of long commands (``raft/parts.py``) ------------------------------------------------
+
+
+def write_parts(connection: sqlite3.Connection, parts: Iterable[bytes]) -> None:
+    """Let the database have these and no others. Those that it has are not written again."""
+    if _format_version(connection) < 6:
+        return
+    new = {data[:NAME_BYTES]: data for data in parts}
+    saved = connection.execute("SELECT name FROM part").fetchall()
+    gone = [(name,) for (name,) in saved if new.pop(name, None) is None]
+    connection.executemany("DELETE FROM part WHERE name = ?", gone)
+    rows = ((name, _digest_of_part(data), data) for name, data in new.items())
+    connection.executemany("INSERT INTO part VALUES (?, ?, ?)", rows)
+
+
+def _read_parts(connection: sqlite3.Connection) -> Iterator[bytes]:
+    """Raises ValueError or TypeError if one is damaged. The state's hash does not cover them."""
+    if _format_version(connection) >= 6:
+        for digest, data in connection.execute("SELECT digest, data FROM part ORDER BY name"):
+            if digest != _digest_of_part(data):
+                raise ValueError("a part of a long command has a wrong checksum")
+            yield data
+
+
+def _digest_of_part(data: bytes) -> bytes:
+    return blake2b(data, digest_size=8).digest()
 
 
 # ---- A database --------------------------------------------------------------------------------
@@ -413,6 +443,7 @@ def _load_rows(
             agreement=header.agreement,
             revision=header.revision,
             stream=header.stream,
+            parts=_read_parts(connection),
         )
     except (TypeError, ValueError, struct.error) as error:
         raise StateDbError(path, f"a row is damaged ({error})", what_to_do) from error

@@ -57,6 +57,7 @@ from kvstore.state.undelivered import decode_undo, encode_undo
 from kvstore.version import BLOCKS_LEVEL, PROGRAM, SESSION_PLACES_LEVEL
 from raft.errors import NewerProgramNeededError
 from raft.messages import FIRST_PROGRAM
+from raft.parts import Parts
 
 # The number of entries that are kept decoded: more than are ever under way.
 EXPECTED_MAX: Final = 256
@@ -125,7 +126,9 @@ class Agreement(NamedTuple):
         return 0 if self.level == 1 else crc32(text.encode())
 
 
-LEVEL_1: Final = Agreement(*FIRST_PROGRAM, 0)  # where every state begins
+LEVEL_1: Final = Agreement(
+    FIRST_PROGRAM.level, FIRST_PROGRAM.version, 0
+)  # where every state begins
 
 
 class Flush:
@@ -143,6 +146,7 @@ class Flush:
         self.key_count = len(store)
         stream = store.stream
         self.stream = None if stream is None or stream.has_fault else stream.save()
+        self.parts = store.parts.saved()
         self.keys = keys
         self.sessions = sessions
 
@@ -183,6 +187,7 @@ class KeyValueStore:
         self.deliveries: dict[bytes, None] = {}  # that are under way: their names
         self.handover: Handover | None = None  # None: this cluster serves its keys
         self.sessions = ClientSessions()
+        self.parts = Parts()  # of long commands that are not whole yet: Raft changes them
         self.applied_index = 0
         self.last_stamp_ms = 0  # the latest stamp that was applied, in cluster time
         self._place = 0  # where in the log the present command stands
@@ -592,6 +597,7 @@ class KeyValueStore:
         agreement: Agreement = LEVEL_1,
         revision: int = 0,
         stream: SavedStream | None = None,
+        parts: Iterable[bytes] = (),
     ) -> KeyValueStore:
         """The state that flushes up to ``applied_index`` have saved; ``keys`` by the number of their rows.
 
@@ -624,6 +630,7 @@ class KeyValueStore:
             name.removeprefix(DELIVERY): None for name in store._system if name.startswith(DELIVERY)
         }
         store.moment.revision = revision
+        store.parts = Parts(parts)
         store.stream = None if stream is None else ReplicaStream.load(stream)
         store.sessions.keep_digests = agreement.level > 1
         store.sessions.load(sessions)

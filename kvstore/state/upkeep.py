@@ -25,6 +25,14 @@ PURGE_KEYS_MAX: Final = 500  # by one PURGE, which takes some ms: all clients wa
 ANNOUNCED_MASTER: Final = b"announced master"
 
 
+class Peers(Protocol):
+    """The part of ``raft.peers.Peers`` that is needed here."""
+
+    def programs(self) -> Sequence[Program]: ...
+
+    def unproved(self) -> Sequence[str]: ...
+
+
 class Node(Protocol):
     """The part of a ``RaftNode`` that is needed here."""
 
@@ -33,11 +41,10 @@ class Node(Protocol):
     @property
     def membership(self) -> Membership: ...
 
-    def other_programs(self) -> Sequence[Program]: ...
+    @property
+    def peers(self) -> Peers: ...
 
     def due_clock_offset_ms(self, agreed_ms: int) -> int | None: ...
-
-    def unproved_members(self) -> Sequence[str]: ...
 
 
 def due_payloads(
@@ -97,7 +104,7 @@ def level_due(node: Node, store: KeyValueStore) -> list[bytes]:
     """A LEVEL entry, if the programs of all members know a higher level than the agreed one."""
     if store.agreement.level == PROGRAM.level:
         return []
-    lowest = min((PROGRAM, *node.other_programs()))
+    lowest = min((PROGRAM, *node.peers.programs()))
     if lowest.level <= store.agreement.level:
         return []
     argv = [b"LEVEL", b"%d" % lowest.level, lowest.version.encode()]
@@ -118,7 +125,7 @@ def proofs_due(node: Node, store: KeyValueStore) -> list[bytes]:
     """The entry from which on members have to prove that they know the secret, once all can do it."""
     if store.agreement.level == 1 or store.system_text(PROOFS_NEEDED):
         return []
-    if node.unproved_members():
+    if node.peers.unproved():
         return []
     return [encode_payload(node.cluster_clock.now_ms(), _PROOFS_REQUEST)]
 
@@ -147,7 +154,7 @@ def first_payloads(now_ns: int, *, is_restored: bool, databases: int = DATABASES
     """
     # Stamp 0 leaves a restored state at the time when it was saved.
     stamp_ms = 0 if is_restored else now_ns // 1_000_000
-    level, version = PROGRAM
+    level, version, _ = PROGRAM
     payloads = [
         encode_payload(stamp_ms, [b"LEVEL", b"%d" % level, version.encode()]),
         encode_payload(stamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),

@@ -382,7 +382,7 @@ class Tls(_OnDisk):
     def open(self) -> None:
         super().open()
         files = make_certificates(self.directory)
-        self._context = Certificates(files).for_clients(asks_for_certificate=False)
+        self._context = Certificates(files).for_callers(ssl.CERT_NONE)
         self._callers = ssl.create_default_context(cafile=files.authority)
 
     def make(self, rng: random.Random) -> bytes:

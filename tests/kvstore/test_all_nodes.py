@@ -40,8 +40,10 @@ class Wire:
         node: Any = SimpleNamespace(
             identity=SimpleNamespace(member_id=name),
             cluster_clock=SimpleNamespace(now_ms=lambda: self.now_ms),
-            others=lambda: {each: each for each in NAMES if each not in {name, *self.dead}},
-            tell=self._tell,
+            peers=SimpleNamespace(
+                others=lambda: {each: each for each in NAMES if each not in {name, *self.dead}},
+                tell=self._tell,
+            ),
         )
         service: Any = self.services[name]
         return AllNodes(service, node)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -104,7 +105,11 @@ class LeadingNode(PromptNode):
     def status(self) -> NodeStatus:
         return self.seen
 
-    def is_alive(self, member_id: MemberId, *, but_for: str = "") -> bool:
+    def assemble(self, *parts: Any) -> None:
+        super().assemble(*parts)
+        self.peers.is_alive = self._is_alive  # type: ignore[method-assign]
+
+    def _is_alive(self, member_id: MemberId, *, but_for: str = "") -> bool:
         self.was_asked |= member_id == self.dead
         return member_id != self.dead
 

@@ -304,7 +304,7 @@ def test_write_when_its_client_left_before_the_next_primary_came_then_it_is_not_
     clients[0].close()
     eventually(lambda: any(c._at_end for c in [*server._connections]), "one has left")
 
-    node._driver.leader_changes += 1
+    node.driver.leader_changes += 1
     node.let_go()
 
     assert clients[1].recv(100) == b"+OK\r\n"

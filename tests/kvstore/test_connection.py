@@ -30,6 +30,7 @@ from kvstore.service.clients import Client
 from kvstore.state.payload import encode_payload
 from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.version import PROGRAM
+from raft.callers import Callers
 from raft.clock import ClusterClock
 from raft.disk_log import ReplicationLog
 from raft.errors import NoLeaderError, NotLeaderError
@@ -321,7 +322,7 @@ def test_disk_when_almost_full_then_deletions_alone_are_accepted(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Deletions make room. All others get a definite refusal."""
-    monkeypatch.setattr(node, "room_trouble", lambda: "the disk is almost full")
+    monkeypatch.setattr(Callers, "room_trouble", "the disk is almost full")
     node.may_go_on.set()
     with connect(server) as client:
         lines = client.makefile("rb")

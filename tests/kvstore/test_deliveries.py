@@ -243,7 +243,7 @@ def test_node_that_is_silent_again_then_it_has_as_much_time_as_the_first_time(
     agree_on(node.store, PROGRAM.level)
     clock_s = 0.0
     monkeypatch.setattr(feeds_deliveries, "time", Mock(monotonic=lambda: clock_s))
-    monkeypatch.setattr(node, "runs", lambda *_: None)
+    monkeypatch.setattr(node.peers, "runs", lambda *_: None)
     deliveries = server.service.deliveries
 
     for number in (b"1", b"2"):

@@ -178,7 +178,7 @@ def test_cache_when_other_nodes_bring_much_then_the_primary_makes_as_much_room(
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
 
-    node._driver.callers.taken_bytes = 2_000_000
+    node.driver.callers.taken_bytes = 2_000_000
 
     assert 39 <= len(server.service.memory.due_evictions()) <= 41
     assert 10 <= len(server.service.memory.due_evictions()) <= 12, "what is done without them"

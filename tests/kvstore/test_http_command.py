@@ -16,9 +16,9 @@ from kvstore.feeds import deliveries
 from kvstore.server.http_port import HttpPort
 from kvstore.server.places import PLACES_MAX
 from kvstore.service.service import Service
+from kvstore.sockets import lasts
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
-from raft.sockets import lasts
 from tests.kvstore.test_http_access import answer, ask, http_port, login
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import agree_on

@@ -252,8 +252,9 @@ class Speaker(Node):
         clock = SimpleNamespace(is_sure=True, now_ms=lambda: self.now_ms)
         self.node = SimpleNamespace(
             cluster_clock=clock,
-            tell_others=lambda notice, level: self.told.append(notice),
-            notice_gaps={"b": 0},
+            peers=SimpleNamespace(
+                tell_others=lambda notice, level: self.told.append(notice), notice_gaps={"b": 0}
+            ),
         )
         store = KeyValueStore()
         agree_on(store, level)
@@ -301,7 +302,7 @@ def test_node_that_has_missed_something_is_told_all(counts: bool) -> None:
         other.uses.forget()
         other.look()
 
-    here.node.notice_gaps = {"b": 1}
+    here.node.peers.notice_gaps = {"b": 1}
     here.look()
     for _ in range(2):  # to hear it twice does no harm
         there.hear(here.told)

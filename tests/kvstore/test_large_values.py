@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import permutations
+from pathlib import Path
+from typing import cast
 
 import pytest
+import redis
 
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.version import PROGRAM
 from tests.chaos.links import Network, Weather
 from tests.chaos.stage import ChaosCluster
-from tests.support.cluster import RespConnection, TermWatch
+from tests.support.cluster import Cluster, RespConnection, TermWatch
+from tests.support.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-# It takes each link several times the longest election timeout.
-VALUE_BYTES = 24 << 20
+# It takes each link twice the longest election timeout.
+VALUE_BYTES = 12 << 20
 SLOW = Weather(bytes_per_s=1.5 * (1 << 20))
 PATIENCE_S = 300.0
 TIMERS = ("--heartbeat-interval=0.5", "--election-timeout=3.0-4.0")
@@ -35,14 +42,19 @@ def slow_cluster() -> Iterator[ChaosCluster]:
         network.close()
 
 
+@pytest.mark.parametrize("at", ["the primary", "a secondary", "the only secondary"])
 def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_client(
-    slow_cluster: ChaosCluster,
+    slow_cluster: ChaosCluster, at: str
 ) -> None:
     """If a leader were heard only after all had arrived, the others would depose one after the other."""
     cluster = slow_cluster
     with TermWatch(cluster) as watch, ThreadPoolExecutor(1) as pool:
         primary = watch.await_primary()
-        large = RespConnection(cluster.address(primary), timeout_s=PATIENCE_S)
+        secondary, third = cluster.others(primary)
+        if at == "the only secondary":
+            cluster.kill(third)
+        asked_node = primary if at == "the primary" else secondary
+        large = RespConnection(cluster.address(asked_node), timeout_s=PATIENCE_S)
         small = cluster.resp(primary)
         began = time.monotonic()
         answer = pool.submit(large.ask, "SET", "large", b"x" * VALUE_BYTES)
@@ -56,5 +68,79 @@ def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_clien
         assert answer.result() == "OK"
         assert len(watch.primaries) == 1
         assert took_s > VALUE_BYTES / SLOW.bytes_per_s
-        assert longest_s < took_s / 2
+        assert longest_s < took_s / 4
+    cluster.heal()
     cluster.in_step()
+
+
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
+    tmp_path: Path, version: str
+) -> None:
+    """An older primary sends pieces, a new one whole entries, and in the end parts."""
+    network = Network(1)
+    cluster = ChaosCluster(
+        network, *TIMERS, nodes=3, server_script=older_program(tmp_path, version)
+    )
+
+    def write(key: str, node_id: str) -> None:
+        with cluster.resp(node_id) as connection:
+            assert connection.ask("SET", key, key.encode() * (1 << 20)) == "OK"
+        cluster.in_step()
+
+    try:
+        cluster.heal()
+        first, second, third = cluster.primary(), *cluster.secondaries()
+        cluster.run_program(SERVER_SCRIPT)
+        for node_id in (second, third):
+            cluster.kill(node_id)
+            cluster.heal()
+        network.change(permutations(cluster.node_ids, 2), SLOW)
+        assert cluster.primary() == first
+        write("pieces", first)
+        cluster.heal()  # these links pass frames only as a whole
+        cluster.ask(first, "FAILOVER")
+        write("whole", cluster.primary([second, third]))
+        cluster.kill(first)
+        cluster.heal()
+        cluster.eventually(lambda: cluster.in_step()["level"] == PROGRAM.level, "all agree")
+        write("parts", first)
+        with cluster.resp(first) as connection:
+            for key in ("pieces", "whole", "parts"):
+                assert connection.ask("GET", key) == key.encode() * (1 << 20)
+    finally:
+        cluster.close()
+        network.close()
+
+
+def test_large_value_is_written_on_every_road() -> None:
+    """At the primary and at a secondary; beside other clients' writes, which a script has to bear."""
+    value = bytes(range(256)) * (3 << 12)
+    script = "return redis.call('SET', KEYS[1], ARGV[1])"
+    with Cluster(*TIMERS) as cluster, ThreadPoolExecutor(1) as pool:
+        is_over = threading.Event()
+
+        def write_small() -> None:
+            with cluster.resp(cluster.primary()) as small:
+                while not is_over.is_set():
+                    assert small.ask("SET", "small", "1") == "OK"
+
+        others = pool.submit(write_small)
+        try:
+            for node_id in (cluster.primary(), cluster.secondaries()[0]):
+                with redis.Redis(*cluster.address(node_id), socket_timeout=PATIENCE_S) as client:
+                    client.flushall()
+                    assert client.set("alone", value, ex=1000)
+                    assert client.eval(script, 1, "script", value) == b"OK"
+                    for key in ("pipeline", "multi"):
+                        many = client.pipeline(transaction=key == "multi")
+                        many.set(key, "first").append(key, value).set(f"{key}2", value).strlen(key)
+                        assert many.execute() == [True, 5 + len(value), True, 5 + len(value)]
+                    assert client.rpush("list", value) == 1
+                    assert client.blpop(["list"]) == (b"list", value)
+                    assert client.mget("alone", "script", "pipeline2", "multi2") == [value] * 4
+                    assert 0 < cast("int", client.ttl("alone")) <= 1000
+        finally:
+            is_over.set()
+        others.result()
+        cluster.in_step()

@@ -28,7 +28,7 @@ from raft.errors import (
 from raft.machine import APPLY_S_MAX
 from raft.membership import Member, new_id
 from raft.messages import FIRST_PROGRAM
-from raft.node import RaftNode
+from raft.peers import Peers
 from tests.raft.support.trio import ENDLESS, QUICK, making
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 from tests.support.states import read_one
@@ -146,7 +146,7 @@ def test_audit_when_a_secondarys_store_differs_then_its_hash_shows_it(
 @pytest.fixture
 def believed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Newcomers are let in without being dialled back: they are not there, or not yet."""
-    monkeypatch.setattr(RaftNode, "who_listens", lambda node, there: None)
+    monkeypatch.setattr(Peers, "who_listens", lambda peers, there: None)
 
 
 def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:

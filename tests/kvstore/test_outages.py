@@ -30,6 +30,7 @@ class Member:
         self.world = world
         self.behind_ms = 0  # its wall clock
         self.name = name
+        self.peers = self
         self.start()
 
     def start(self) -> None:
@@ -40,13 +41,13 @@ class Member:
             wall=lambda: self.world.true_ms - self.behind_ms,
         )
 
-    def other_programs(self) -> Sequence[Program]:
+    def programs(self) -> Sequence[Program]:
         return [PROGRAM]
 
     def due_clock_offset_ms(self, agreed_ms: int) -> int | None:
         return self.cluster_clock.due_offset_ms(NAMES, agreed_ms)
 
-    def unproved_members(self) -> Sequence[str]:
+    def unproved(self) -> Sequence[str]:
         return [*NAMES]
 
 

@@ -288,7 +288,7 @@ def test_pipeline_when_the_node_stops_hearing_its_client_then_all_of_it_is_done(
     def stop_hearing(*args: Any, **options: Any) -> Pending:
         monkeypatch.setattr(node, "propose", propose)
         server.close_clients()
-        monkeypatch.setattr(PromptNode, "leader_changes", 7)
+        node.driver.leader_changes = 7
         return propose(*args, **options)
 
     monkeypatch.setattr(node, "propose", stop_hearing)

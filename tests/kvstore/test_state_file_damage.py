@@ -331,7 +331,7 @@ def tampered(path: Path, change: str) -> None:
         ("PRAGMA application_id = 1", "not a state of this program"),
         (
             "PRAGMA user_version = 3",
-            "format version 3, .* reads only versions 1, 4 and 5",
+            "format version 3, .* reads only versions 1, 4, 5 and 6",
         ),
     ],
 )
@@ -358,8 +358,8 @@ def test_stream_when_a_row_is_in_no_database_then_refused(backup: Path, database
 def test_stream_when_sealed_by_another_version_then_refused(backup: Path) -> None:
     """A clear word instead of a wrong guess."""
     data = bytearray(backup.read_bytes())
-    data[-snapshots._SEAL.size + 7] = 6
+    data[-snapshots._SEAL.size + 7] = 7
     backup.write_bytes(data)
 
-    with pytest.raises(UnknownStateVersionError, match="format version 6"):
+    with pytest.raises(UnknownStateVersionError, match="format version 7"):
         verify_stream(backup)

@@ -52,7 +52,7 @@ class Wire:
         node: Any = SimpleNamespace(
             identity=SimpleNamespace(member_id=name),
             config=SimpleNamespace(election_timeout_max_s=PATIENCE_S / 2),
-            tell=self._tell,
+            peers=SimpleNamespace(tell=self._tell),
         )
         lock = threading.Lock()
         return Redirects(node, clients.get, self.lost.append, lock=lock, clock=lambda: self.now_s)

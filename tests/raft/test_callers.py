@@ -22,7 +22,13 @@ class Leader:
 
     def __init__(self) -> None:
         self.log = SimpleNamespace(last_index=0, commit_index=0)
-        self.core: Any = mock.Mock(role=Role.LEADER, term=1, log=self.log, propose=self._propose)
+        self.core: Any = mock.Mock(
+            role=Role.LEADER,
+            term=1,
+            log=self.log,
+            propose=self._propose,
+            config=NodeConfig().in_ticks(),
+        )
         self.applier = SimpleNamespace(applied_index=0, halt="")
         self.machine = SimpleNamespace(may_refuse_others=STOP.__eq__, refuses=False)
         self.callers = Callers(

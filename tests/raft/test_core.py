@@ -20,6 +20,7 @@ from raft.messages import AppendReply, ImpossibleMessageError, VoteReply, VoteRe
 from raft.ready import RaftConfig, Role
 from tests.raft.support.raft_servers import (
     CONFIG,
+    Readers,
     acknowledge,
     answer,
     append,
@@ -91,8 +92,8 @@ def test_replies_of_an_older_term_are_ignored() -> None:
     core.step(AppendReply("b", "a", core.term - 1, True, core.log.last_index, 9))
     core.step(VoteReply("b", "a", core.term - 1, False, False))
 
-    assert core.followers.progress["b"].match_index == 0
-    assert core.followers.progress["b"].acked_round == 0
+    assert core.leadership.progress["b"].match_index == 0
+    assert core.leadership.progress["b"].acked_round == 0
     assert core.role is Role.LEADER
 
 
@@ -106,12 +107,12 @@ def test_leader_sends_heartbeats_to_all_at_each_interval() -> None:
 
     for _ in range(CONFIG.heartbeat_ticks - 1):
         core.tick()
-        assert not core.followers.append_for("b")
+        assert not core.leadership.append_for("b")
     core.tick()
 
     for follower in "bc":
         (heartbeat,) = appends(core, follower)
-        assert (heartbeat.entries, heartbeat.round) == ((), core.followers.round)
+        assert (heartbeat.entries, heartbeat.round) == ((), core.leadership.round)
 
 
 def test_timeout_is_drawn_anew_for_every_election() -> None:
@@ -248,14 +249,15 @@ def test_answer_to_what_was_not_sent_moves_nothing() -> None:
     """Neither the commit index nor a read may rest on it."""
     core = lead()
     core.propose([b"x"])
-    core.read_index("r")
+    reads = Readers(core)
+    reads.add("r")
 
-    for match_index, round_ in ((core.log.last_index + 1, 0), (0, core.followers.round + 1)):
+    for match_index, round_ in ((core.log.last_index + 1, 0), (0, core.leadership.round + 1)):
         with pytest.raises(ImpossibleMessageError, match="not sent"):
             core.step(AppendReply("b", "a", core.term, True, match_index, round_))
 
     assert core.log.commit_index < core.log.last_index
-    assert core.reads.take() == []
+    assert reads.take() == []
 
 
 # ---- Log replication (paper 5.3) ---------------------------------------------------------------
@@ -306,7 +308,7 @@ def test_follower_refuses_what_only_a_leader_can_do() -> None:
     core = server()
     for request in (
         lambda: core.propose([b"x"]),
-        lambda: core.read_index("r"),
+        core.read_index,
         lambda: core.transfer_to("b"),
         lambda: put_member(core, member("d", voter=False)),
     ):
@@ -398,18 +400,18 @@ def test_match_index_never_goes_back() -> None:
     acknowledge(core, "b", index=index)
     acknowledge(core, "b", index=1)
 
-    assert core.followers.progress["b"].match_index == index
-    assert core.followers.progress["b"].next_index == index + 1
+    assert core.leadership.progress["b"].match_index == index
+    assert core.leadership.progress["b"].next_index == index + 1
 
 
 def test_stale_refusal_does_not_move_a_follower_back() -> None:
     """It was sent before the follower acknowledged the entries that it refused."""
     core = lead()
-    match_index = core.followers.progress["b"].match_index
+    match_index = core.leadership.progress["b"].match_index
 
     core.step(AppendReply("b", "a", core.term, False, 0, 0, match_index, 0, 0))
 
-    assert core.followers.progress["b"].next_index == match_index + 1
+    assert core.leadership.progress["b"].next_index == match_index + 1
     assert appends(core, "b") == []
 
 
@@ -420,22 +422,22 @@ def test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_mor
     by what it acknowledged, so its match index has to stay.
     """
     core = lead()
-    match_index = core.followers.progress["b"].match_index
-    refusal = AppendReply("b", "a", core.term, False, 0, core.followers.round, match_index, 0, 0)
+    match_index = core.leadership.progress["b"].match_index
+    refusal = AppendReply("b", "a", core.term, False, 0, core.leadership.round, match_index, 0, 0)
     core.step(refusal)
     assert (
-        core.take_notices() == core.followers.troubles == []
+        core.take_notices() == core.leadership.troubles == []
     )  # sent before "b" acknowledged, perhaps
 
     for _ in range(core.config.heartbeat_ticks):
         core.tick()
-    core.step(refusal._replace(round=core.followers.round))
-    core.step(refusal._replace(round=core.followers.round))
+    core.step(refusal._replace(round=core.leadership.round))
+    core.step(refusal._replace(round=core.leadership.round))
 
-    [trouble] = core.followers.troubles
+    [trouble] = core.leadership.troubles
     assert "b has lost entries that it had acknowledged" in trouble
     assert core.take_notices() == [trouble]
-    assert core.followers.progress["b"].match_index == match_index
+    assert core.leadership.progress["b"].match_index == match_index
     acknowledge(core, "c")
     assert core.role is Role.LEADER
 
@@ -446,7 +448,7 @@ def test_reply_of_a_stranger_is_ignored() -> None:
 
     core.step(AppendReply("z", "a", core.term, True, 1, 1))
 
-    assert "z" not in core.followers.progress
+    assert "z" not in core.leadership.progress
 
 
 def test_refused_leader_backs_up_by_terms_not_by_entries() -> None:
@@ -455,7 +457,7 @@ def test_refused_leader_backs_up_by_terms_not_by_entries() -> None:
     follower = server("b", log=log_of(*[1] * 3, *[2] * 200, *[3] * 200))
 
     rounds = 0
-    while leader.followers.progress["b"].match_index < leader.log.last_index:
+    while leader.leadership.progress["b"].match_index < leader.log.last_index:
         rounds += 1
         (message,) = appends(leader, "b")
         leader.step(answer(follower, message))
@@ -490,7 +492,7 @@ def test_leader_brings_every_follower_of_figure_7_to_its_own_log(case: str) -> N
                 leader.step(reply)
 
     assert terms(follower) == [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 8]
-    assert leader.followers.progress["b"].match_index == 11
+    assert leader.leadership.progress["b"].match_index == 11
 
 
 # ---- Safety (paper 5.4) ------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from raft.messages import (
 from raft.ready import Role, SnapshotDue
 from tests.raft.support.raft_servers import (
     CONFIG,
+    Readers,
     acknowledge,
     answer,
     append,
@@ -261,7 +262,7 @@ def test_membership_takes_effect_when_it_is_appended() -> None:
     leader = lead()
     put_member(leader, member("d", voter=False))
     assert leader.membership == membership("abc", "d")
-    assert "d" in leader.followers.progress
+    assert "d" in leader.leadership.progress
 
     follower = server("b")
     (message,) = appends(leader, "b")
@@ -424,8 +425,9 @@ def test_leader_that_removes_itself_still_needs_the_others_answers_to_lead() -> 
     """Only the voters that are left count for check-quorum and reads (thesis 4.2.2, 6.2, 6.4)."""
     core = lead(server(voters="ab"))
     remove_member(core, "a")
-    core.read_index("r")
-    assert core.reads.take() == []  # its own word is not enough any more
+    reads = Readers(core)
+    reads.add("r")
+    assert reads.take() == []  # its own word is not enough any more
 
     tick(core, CONFIG.election_ticks_min)
 
@@ -454,9 +456,9 @@ def test_leader_counts_on_the_room_that_a_majority_of_the_disks_has(
     core.room = own
 
     for follower, room in zip("bc", others, strict=True):
-        core.step(AppendReply(follower, "a", core.term, True, 1, core.followers.round, room=room))
+        core.step(AppendReply(follower, "a", core.term, True, 1, core.leadership.round, room=room))
 
-    assert core.followers.room(core.room) is left
+    assert core.leadership.room(core.room) is left
 
 
 def test_follower_tells_with_each_answer_what_room_its_disk_has() -> None:
@@ -476,12 +478,13 @@ def test_read_that_waits_for_a_member_that_is_removed_goes_on() -> None:
     Source: thesis 4.2.2, 6.4.
     """
     core = lead(server(voters="ab"))
-    core.read_index("r")
-    assert core.reads.take() == []
+    reads = Readers(core)
+    reads.add("r")
+    assert reads.take() == []
 
     remove_member(core, "b")
 
-    assert core.reads.take() == [(1, ["r"])]
+    assert reads.take() == [(1, ["r"])]
 
 
 def test_removal_that_would_leave_too_few_who_answer_is_refused() -> None:
@@ -529,12 +532,12 @@ def test_removed_server_is_told_for_a_while_only() -> None:
     """It may be gone for good. Most often that is why it was removed."""
     core = leader_that_removed_c()
     tick_heard(core, CONFIG.election_ticks_max * 2 - 1, "b")
-    assert "c" in core.followers.progress
+    assert "c" in core.leadership.progress
 
     tick_heard(core, 1, "b")
 
-    assert "c" not in core.followers.progress
-    assert not core.followers.append_for("c")
+    assert "c" not in core.leadership.progress
+    assert not core.leadership.append_for("c")
 
 
 def test_removed_server_is_told_until_it_is_committed() -> None:
@@ -546,13 +549,13 @@ def test_removed_server_is_told_until_it_is_committed() -> None:
         core.tick()
 
     assert core.role is Role.LEADER
-    assert "c" in core.followers.progress
+    assert "c" in core.leadership.progress
 
 
 def test_removed_server_far_behind_is_told_for_as_long_as_it_comes_nearer() -> None:
     """It needs all entries up to the one that removes it."""
     core = lead(server(log=log_of(*[1] * 8)))
-    core.followers.progress["c"].match_index = 2
+    core.leadership.progress["c"].match_index = 2
     remove_member(core, "c")
     flush(core)
     acknowledge(core, "b")
@@ -561,10 +564,10 @@ def test_removed_server_far_behind_is_told_for_as_long_as_it_comes_nearer() -> N
         tick_heard(core, CONFIG.election_ticks_max * 2 - 1, "b")
         acknowledge(core, "c", index=index)
         tick_heard(core, 1, "b")
-        assert "c" in core.followers.progress
+        assert "c" in core.leadership.progress
     tick_heard(core, CONFIG.election_ticks_max * 2, "b")
 
-    assert "c" not in core.followers.progress
+    assert "c" not in core.leadership.progress
 
 
 @pytest.mark.parametrize("sign", ["it campaigns", "it connects"])
@@ -572,14 +575,14 @@ def test_removed_server_that_comes_back_later_is_told_then(sign: str) -> None:
     """The leader notices it by its requests for votes, or by its new connection (thesis 4.2.3)."""
     leader, removed = leader_that_removed_c(), follower_c()
     tick_heard(leader, CONFIG.election_ticks_max * 2, "b")
-    assert "c" not in leader.followers.progress
+    assert "c" not in leader.leadership.progress
 
     if sign == "it campaigns":
         for request in time_out(removed):
             if request.to == "a":
                 assert replies(leader, request) == []
     else:
-        leader.followers.link_up("c")
+        leader.leadership.link_up("c")
     tick(leader, CONFIG.heartbeat_ticks)
     bring_up_to_date(leader, removed)
 
@@ -591,21 +594,21 @@ def test_removed_server_that_is_behind_the_log_is_told_by_a_state() -> None:
     """It needs the log after the state too, so it keeps getting that for a while."""
     core = leader_that_removed_c()
     core.compacted_to(3)
-    core.followers.link_up("c")
-    core.followers.progress["c"].match_index = 0
-    core.followers.progress["c"].probe_from(1)
-    core.followers.link_up("c")
-    assert isinstance(core.followers.append_for("c"), SnapshotDue)
-    core.followers.snapshot_started("c")
+    core.leadership.link_up("c")
+    core.leadership.progress["c"].match_index = 0
+    core.leadership.progress["c"].probe_from(1)
+    core.leadership.link_up("c")
+    assert isinstance(core.leadership.append_for("c"), SnapshotDue)
+    core.leadership.snapshot_started("c")
 
     tick_heard(core, CONFIG.election_ticks_max * 4, "b")
-    assert "c" in core.followers.progress
-    core.followers.snapshot_ended("c", 2)
+    assert "c" in core.leadership.progress
+    core.leadership.snapshot_ended("c", 2)
     tick_heard(core, CONFIG.election_ticks_max * 2 - 1, "b")
-    assert "c" in core.followers.progress
+    assert "c" in core.leadership.progress
     tick_heard(core, 1, "b")
 
-    assert "c" not in core.followers.progress
+    assert "c" not in core.leadership.progress
 
 
 def test_state_without_this_server_tells_it_that_it_was_removed() -> None:
@@ -678,17 +681,17 @@ def test_removal_is_known_after_the_log_that_told_it_was_compacted() -> None:
 def test_member_that_connects_is_no_outsider() -> None:
     """It gets the log as long as it is a member. A new server may connect before it is added."""
     core, follower = lead(), server()
-    core.followers.link_up("d")
+    core.leadership.link_up("d")
     put_member(core, member("d", voter=False, stays_learner=True))
     flush(core)
     acknowledge(core, "b", "c")
-    core.followers.link_up("b")
-    follower.followers.link_up("d")
+    core.leadership.link_up("b")
+    follower.leadership.link_up("d")
 
     tick_heard(core, CONFIG.election_ticks_max * 3, "b", "c", "d")
 
-    assert {"b", "d"} <= core.followers.progress.keys()
-    assert not follower.followers.progress, "only a leader sends the log"
+    assert {"b", "d"} <= core.leadership.progress.keys()
+    assert not follower.leadership.progress, "only a leader sends the log"
 
 
 def test_new_leader_gives_the_removed_one_what_it_asks_for() -> None:
@@ -696,9 +699,9 @@ def test_new_leader_gives_the_removed_one_what_it_asks_for() -> None:
     removed = follower_c()
     log = [Entry(1, 1, EntryKind.NOOP, b""), change(2, 1, membership("ab"))]
     leader = lead(server("b", "abc", log=log, term=1))
-    assert "c" not in leader.followers.progress
+    assert "c" not in leader.leadership.progress
 
-    leader.followers.link_up("c")
+    leader.leadership.link_up("c")
     tick(leader, CONFIG.heartbeat_ticks)
     bring_up_to_date(leader, removed)
 

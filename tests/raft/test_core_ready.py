@@ -6,17 +6,16 @@ The rules of elections and replication are in ``tests/raft/test_core.py``.
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 
 import pytest
 
-from raft import followers
+from raft import leadership
 from raft.core import RaftCore
 from raft.entries import Entry, EntryKind, HardState
 from raft.errors import BusyError
 from raft.log import RaftLog, entry_bytes
 from raft.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
-from raft.ready import EntriesOnDisk, PayloadDue, RaftConfig, Role
+from raft.ready import EntriesOnDisk, RaftConfig, Role
 from tests.raft.support.raft_servers import (
     CONFIG,
     SimDisk,
@@ -144,8 +143,8 @@ def test_committed_entry_that_replaces_one_on_disk_is_not_read_from_there() -> N
 @pytest.fixture
 def window(monkeypatch: pytest.MonkeyPatch) -> int:
     """How many appends may be under way to one follower in these tests."""
-    monkeypatch.setattr(followers, "INFLIGHT_MESSAGES_MAX", 4)
-    return followers.INFLIGHT_MESSAGES_MAX
+    monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
+    return leadership.INFLIGHT_MESSAGES_MAX
 
 
 def small_batches(bytes_max: int) -> RaftConfig:
@@ -172,7 +171,7 @@ def test_follower_is_sent_no_more_than_a_window_ahead_of_its_answers(window: int
     first = core.propose([b"x"] * 100)
 
     assert len(appends(core, "b")) == window
-    assert not core.followers.append_for("b")
+    assert not core.leadership.append_for("b")
     acknowledge(core, "b", index=first + 2)
 
     assert len(appends(core, "b")) == 3
@@ -189,9 +188,9 @@ def test_new_commit_index_may_wait_for_entries() -> None:
     flush(core)
 
     assert core.log.commit_index == newer
-    assert not core.followers.append_for("b", tells_commit=False)
+    assert not core.leadership.append_for("b", tells_commit=False)
     core.propose([b"z"])
-    append = core.followers.append_for("b", tells_commit=False)
+    append = core.leadership.append_for("b", tells_commit=False)
     assert isinstance(append, AppendEntries)
     assert append.commit_index == newer
 
@@ -244,8 +243,8 @@ def test_new_connection_sends_again_what_was_in_flight_on_the_old_one() -> None:
     core.propose([b"x"])
     lost = appends(core, "b")
 
-    core.followers.link_up("b")
-    core.followers.link_up("z")  # a stranger's connection concerns no one
+    core.leadership.link_up("b")
+    core.leadership.link_up("z")  # a stranger's connection concerns no one
 
     (again,) = appends(core, "b")
     assert again.entries == lost[0].entries
@@ -263,17 +262,17 @@ def test_entries_that_left_memory_are_read_from_disk_by_the_driver() -> None:
     appends(core, "b")
     core.step(AppendReply("b", "a", core.term, False, 0, 0, 3, 0, 0))
 
-    assert core.followers.append_for("b") == EntriesOnDisk(1, 4)
-    assert core.followers.append_with("b", []) is None
-    assert core.followers.append_with("z", entries[:1]) is None
-    assert core.followers.append_with("b", entries[1:2]) is None  # not what comes next
+    assert core.leadership.append_for("b") == EntriesOnDisk(1, 4)
+    assert core.leadership.append_with("b", []) is None
+    assert core.leadership.append_with("z", entries[:1]) is None
+    assert core.leadership.append_with("b", entries[1:2]) is None  # not what comes next
     assert (
-        core.followers.append_with("b", [Entry(1, 9, EntryKind.NOOP, b"")]) is None
+        core.leadership.append_with("b", [Entry(1, 9, EntryKind.NOOP, b"")]) is None
     )  # another log's
-    message = core.followers.append_with("b", entries[:2])
+    message = core.leadership.append_with("b", entries[:2])
     assert message is not None
     assert (message.prev_index, message.entries) == (0, tuple(entries[:2]))
-    assert core.followers.append_with("b", entries[:2]) is None  # one probe at a time
+    assert core.leadership.append_with("b", entries[:2]) is None  # one probe at a time
 
 
 def test_proposals_wait_when_too_much_is_uncommitted() -> None:
@@ -315,30 +314,7 @@ def test_follower_that_applies_nothing_does_not_keep_the_whole_log_in_memory() -
     assert core.log.entries(100, 1 << 30)
 
 
-# ---- Large entries, whose data goes ahead ------------------------------------------------------
-
-
-def test_large_entry_waits_for_its_data_to_go_ahead_and_heartbeats_go_on() -> None:
-    """The driver sends the data first, and the follower still hears its leader."""
-    core = lead(server(config=replace(CONFIG, append_bytes_max=100)))
-    core.followers.take_payloads.add("b")
-    index = core.propose([b"x" * 101])
-    (large,) = core.log.entries(index, 1) or ()
-
-    assert core.followers.append_for("b") == PayloadDue(large)
-    core.followers.await_payload("b", is_due=True)
-
-    assert core.followers.append_for("b") is None
-    for _ in range(core.config.heartbeat_ticks):
-        core.tick()
-    heartbeat = core.followers.append_for("b")
-    assert isinstance(heartbeat, AppendEntries)
-    assert (heartbeat.prev_index, heartbeat.entries) == (index - 1, ())
-    core.followers.await_payload("b", is_due=False)
-    sent = core.followers.append_with("b", [large])
-    assert sent is not None
-    assert sent.entries == (large,)
-    assert [message.entries for message in appends(core, "c")] == [(large,)]
+# ---- Long messages -----------------------------------------------------------------------------
 
 
 def test_part_of_a_message_is_a_sign_of_life_of_the_leader_alone() -> None:
@@ -348,10 +324,21 @@ def test_part_of_a_message_is_a_sign_of_life_of_the_leader_alone() -> None:
 
     for _ in range(3 * core.config.election_ticks_max):
         core.tick()
-        assert core.hear_part("b")
+        assert core.hear_bytes("b")
     assert core.leader_id == "b"
     for _ in range(core.config.election_ticks_max):
         core.tick()
-        assert not core.hear_part("c")
+        assert not core.hear_bytes("c")
 
     assert core.role is Role.PRE_CANDIDATE
+
+
+def test_part_of_a_message_is_a_sign_of_life_of_a_follower() -> None:
+    """Its answers stand behind a long proposal. A leader that needs it for a majority must not step down."""
+    core = lead()
+
+    for _ in range(3 * core.config.election_ticks_max):
+        core.tick()
+        assert not core.hear_bytes("b"), "it is no leader, which has to hear that this server lives"
+
+    assert core.role is Role.LEADER

@@ -12,7 +12,7 @@ import pytest
 
 from raft.core import RaftCore
 from raft.entries import Entry, EntryKind, HardState
-from raft.followers import ProgressState
+from raft.leadership import ProgressState
 from raft.membership import Membership, Snapshot
 from raft.messages import (
     AppendEntries,
@@ -72,9 +72,9 @@ def compacted_leader(first: int = 4) -> RaftCore:
 def leader_that_lacks_what_c_needs() -> RaftCore:
     """The same leader, after c has refused an append because it has nothing at all."""
     core = compacted_leader()
-    core.followers.link_up("c")
-    core.followers.progress["c"].match_index = 0
-    core.followers.progress["c"].probe_from(6)
+    core.leadership.link_up("c")
+    core.leadership.progress["c"].match_index = 0
+    core.leadership.progress["c"].probe_from(6)
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, 0, 0))
     return core
 
@@ -328,8 +328,8 @@ def test_append_from_before_the_state_is_taken_for_what_it_is(
 def test_leader_still_serves_a_follower_from_the_base_of_its_log() -> None:
     """It still knows the term before its first entry (paper section 7)."""
     core = compacted_leader(first=4)
-    core.followers.progress["c"].match_index = 0
-    core.followers.progress["c"].probe_from(6)
+    core.leadership.progress["c"].match_index = 0
+    core.leadership.progress["c"].probe_from(6)
 
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, 3, 1))
 
@@ -347,12 +347,12 @@ def test_follower_that_needs_what_is_gone_from_the_log_is_to_be_sent_the_state(
     Source: paper section 7.
     """
     core = compacted_leader()
-    core.followers.progress["c"].match_index = 0
-    core.followers.progress["c"].probe_from(6)
+    core.leadership.progress["c"].match_index = 0
+    core.leadership.progress["c"].probe_from(6)
 
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, *hint))
 
-    assert isinstance(core.followers.append_for("c", tells_commit=False), SnapshotDue)
+    assert isinstance(core.leadership.append_for("c", tells_commit=False), SnapshotDue)
 
 
 def test_follower_that_is_overtaken_by_the_end_of_the_log_is_to_be_sent_the_state() -> None:
@@ -361,18 +361,18 @@ def test_follower_that_is_overtaken_by_the_end_of_the_log_is_to_be_sent_the_stat
     index = core.propose([b"x", b"y"])
     flush(core)
     acknowledge(core, "b")
-    assert core.followers.append_for("c") is not None  # in flight, and lost
+    assert core.leadership.append_for("c") is not None  # in flight, and lost
 
     core.compacted_to(index + 2)
-    core.followers.link_up("c")
+    core.leadership.link_up("c")
 
-    assert core.followers.append_for("c") == SnapshotDue(index)
+    assert core.leadership.append_for("c") == SnapshotDue(index)
 
 
 def test_answers_to_chunks_keep_the_leader_in_office() -> None:
     """A follower that is busy with a state is alive. Source: thesis 6.2 (check-quorum)."""
     core = leader_that_lacks_what_c_needs()
-    core.followers.snapshot_started("c")
+    core.leadership.snapshot_started("c")
 
     for _ in range(CONFIG.election_ticks_max):
         core.step(SnapshotReply("c", "a", 2, 7, 5, SnapshotOutcome.MORE))
@@ -385,21 +385,21 @@ def test_answers_to_chunks_keep_the_leader_in_office() -> None:
 def test_state_that_took_longer_than_the_log_lasts_is_followed_by_another() -> None:
     """The driver notices it by the second request, and should keep more of the log."""
     core = leader_that_lacks_what_c_needs()
-    core.followers.snapshot_started("c")
+    core.leadership.snapshot_started("c")
     core.compacted_to(6)
 
-    core.followers.snapshot_ended("c", 4)
+    core.leadership.snapshot_ended("c", 4)
 
-    assert core.followers.append_for("c") == SnapshotDue(5)
+    assert core.leadership.append_for("c") == SnapshotDue(5)
 
 
 def test_after_a_failed_transfer_the_follower_is_asked_anew() -> None:
     """It may have another log by now, or none."""
     core = leader_that_lacks_what_c_needs()
-    core.followers.snapshot_started("c")
+    core.leadership.snapshot_started("c")
 
-    core.followers.snapshot_ended("c", None)
-    assert core.followers.append_for("c") is None
+    core.leadership.snapshot_ended("c", None)
+    assert core.leadership.append_for("c") is None
     for _ in range(CONFIG.heartbeat_ticks):
         core.tick()
 
@@ -410,39 +410,39 @@ def test_after_a_failed_transfer_the_follower_is_asked_anew() -> None:
 def test_transfer_of_an_earlier_leadership_ends_without_harm() -> None:
     """Its success is still true. Its failure says nothing."""
     core = compacted_leader()
-    core.followers.snapshot_ended("z", 4)
-    core.followers.snapshot_ended("c", None)
-    assert core.followers.progress["c"].state is ProgressState.REPLICATE
+    core.leadership.snapshot_ended("z", 4)
+    core.leadership.snapshot_ended("c", None)
+    assert core.leadership.progress["c"].state is ProgressState.REPLICATE
 
-    core.followers.snapshot_ended("c", 4)
+    core.leadership.snapshot_ended("c", 4)
 
-    assert core.followers.progress["c"].match_index == 5
+    assert core.leadership.progress["c"].match_index == 5
 
 
 def test_log_that_becomes_shorter_does_not_interrupt_the_transfer() -> None:
     """Otherwise a slow transfer would begin again and again, and never end."""
     core = leader_that_lacks_what_c_needs()
-    core.followers.snapshot_started("c")
+    core.leadership.snapshot_started("c")
 
     core.compacted_to(6)
 
-    assert core.followers.append_for("c") is None
+    assert core.leadership.append_for("c") is None
 
 
 def test_new_connection_and_late_refusal_do_not_interrupt_the_transfer() -> None:
     """The driver repeats the chunk. The core only repeats the heartbeat."""
     core = leader_that_lacks_what_c_needs()
-    core.followers.snapshot_started("c")
+    core.leadership.snapshot_started("c")
     for _ in range(CONFIG.heartbeat_ticks):
         core.tick()
     (heartbeat,) = appends(core, "c")
 
-    core.followers.link_up("c")
+    core.leadership.link_up("c")
 
     assert appends(core, "c") == [heartbeat]
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, 0, 0))
     core.step(AppendReply("c", "a", 2, False, 0, 0, 0, 0, 0))
-    assert core.followers.progress["c"].state is ProgressState.SNAPSHOT
+    assert core.leadership.progress["c"].state is ProgressState.SNAPSHOT
 
 
 def test_entries_read_from_disk_are_of_no_use_once_the_log_begins_after_them() -> None:
@@ -454,12 +454,12 @@ def test_entries_read_from_disk_are_of_no_use_once_the_log_begins_after_them() -
     disk = SimDisk(membership("abc"))
     disk.write(HardState(1, None), entries)
     core = lead(disk.start("a", CONFIG, random.Random(1), tail_count=1))
-    core.followers.progress["c"].match_index = 0
-    core.followers.progress["c"].probe_from(6)
+    core.leadership.progress["c"].match_index = 0
+    core.leadership.progress["c"].probe_from(6)
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, 0, 0))
-    assert core.followers.append_for("c") == EntriesOnDisk(1, 5)
+    assert core.leadership.append_for("c") == EntriesOnDisk(1, 5)
 
     core.compacted_to(4)
 
-    assert core.followers.append_with("c", entries) is None
-    assert core.followers.append_for("c") == SnapshotDue(1)
+    assert core.leadership.append_with("c", entries) is None
+    assert core.leadership.append_for("c") == SnapshotDue(1)

@@ -17,6 +17,7 @@ from raft.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
 from raft.ready import RaftConfig, Role
 from tests.raft.support.raft_servers import (
     CONFIG,
+    Readers,
     acknowledge,
     appends,
     elect,
@@ -465,32 +466,33 @@ def test_server_that_has_no_vote_or_is_not_fit_to_lead_asks_nobody_after_its_sta
 def test_read_waits_for_an_entry_of_the_own_term_to_be_committed() -> None:
     """Step 1: before that the leader may not know the cluster's commit index."""
     core = elect(server(log=log_of(1), term=1))
-    core.read_index("r")
+    reads = Readers(core)
+    reads.add("r")
     acknowledge(core, "b", index=1)
-    assert core.followers.round == 0  # no round may start yet
-    assert core.reads.take() == []
+    assert core.leadership.confirmed_round == 1  # the round alone is not enough
+    assert reads.take() == []
 
     acknowledge(core, "b")  # the no-op
     assert core.committed_in_own_term
-    acknowledge(core, "b")  # the round
 
-    assert core.reads.take() == [(2, ["r"])]
+    assert reads.take() == [(2, ["r"])]
 
 
 def test_read_waits_for_a_round_that_started_after_it_arrived() -> None:
     """Steps 2 and 3: an answer to an earlier round only proves that the server led before."""
     core = lead()
     tick(core, CONFIG.heartbeat_ticks)
-    earlier = core.followers.round
+    earlier = core.leadership.round
 
-    core.read_index("r")
+    reads = Readers(core)
+    reads.add("r")
     core.step(AppendReply("b", "a", 1, True, 1, earlier))
     core.step(AppendReply("c", "a", 1, True, 1, earlier))
-    assert core.reads.take() == []
+    assert reads.take() == []
     (message,) = appends(core, "b")
     core.step(AppendReply("b", "a", 1, True, 1, message.round))
 
-    assert core.reads.take() == [(1, ["r"])]
+    assert reads.take() == [(1, ["r"])]
 
 
 def test_read_gives_the_commit_index_of_its_arrival() -> None:
@@ -499,30 +501,32 @@ def test_read_gives_the_commit_index_of_its_arrival() -> None:
     Source: thesis 6.4 (steps 2, 4 and 5).
     """
     core = lead()
-    core.read_index("r")
+    reads = Readers(core)
+    reads.add("r")
     core.propose([b"x"])
     flush(core)
 
     acknowledge(core, "b")
 
     assert core.log.commit_index == 2
-    assert core.reads.take() == [(1, ["r"])]
-    assert core.reads.take() == []
+    assert reads.take() == [(1, ["r"])]
+    assert reads.take() == []
 
 
 def test_reads_that_arrive_during_a_round_share_the_next_one() -> None:
     """One round answers many reads, but only those that arrived before it began (thesis 6.4)."""
     core = lead()
-    core.read_index("first")
-    running = core.followers.round
-    core.read_index("second")
-    core.read_index("third")
+    reads = Readers(core)
+    reads.add("first")
+    running = core.leadership.round
+    reads.add("second")
+    reads.add("third")
 
     core.step(AppendReply("b", "a", 1, True, 1, running))
-    assert core.reads.take() == [(1, ["first"])]
+    assert reads.take() == [(1, ["first"])]
     acknowledge(core, "b")
 
-    assert core.reads.take() == [(1, ["second", "third"])]
+    assert reads.take() == [(1, ["second", "third"])]
 
 
 @each_quorum
@@ -531,11 +535,12 @@ def test_read_needs_the_answers_of_a_majority_of_the_voters(
 ) -> None:
     """Only they prove that no other leader was elected (thesis 6.4)."""
     core = lead(server(voters=voters, learners=learners))
-    core.read_index("r")
+    reads = Readers(core)
+    reads.add("r")
 
     acknowledge(core, *answering)
 
-    assert bool(core.reads.take()) is is_majority
+    assert bool(reads.take()) is is_majority
 
 
 def test_refusal_of_a_delayed_append_answers_no_round_of_a_later_leadership() -> None:
@@ -543,20 +548,22 @@ def test_refusal_of_a_delayed_append_answers_no_round_of_a_later_leadership() ->
     follower = server("b", term=5)
     (refusal,) = replies(follower, AppendEntries("a", "b", 1, 7, 1, (), 7, 50))
     core = lead(server(term=4))  # the sender of that append, leader again, now of term 5
-    core.read_index("r")
+    reads = Readers(core)
+    reads.add("r")
 
     core.step(refusal)
 
-    assert core.reads.take() == []
-    assert core.followers.progress["b"].next_index == core.log.last_index + 1
+    assert reads.take() == []
+    assert core.leadership.progress["b"].next_index == core.log.last_index + 1
 
 
 @pytest.mark.parametrize("end", ["newer term", "check-quorum", "step_down"])
-def test_read_that_waits_when_the_leadership_ends_is_never_given(end: str) -> None:
-    """Not even if the same server leads again."""
+def test_leadership_when_it_ends_then_nothing_of_it_is_left_for_the_next(end: str) -> None:
+    """No read may rest on a round of before, not even if the same server leads again."""
     core = lead(server(log=log_of(1)))
-    core.read_index("in the round")
-    core.read_index("waiting")
+    core.leadership.round_for_read()
+    acknowledge(core, "b")
+    assert core.leadership.confirmed_round == 1
 
     if end == "newer term":
         core.step(heartbeat(core.term + 1))
@@ -565,11 +572,8 @@ def test_read_that_waits_when_the_leadership_ends_is_never_given(end: str) -> No
     else:
         core.step_down()
         core.may_campaign = True
-    assert core.role is Role.FOLLOWER
+    assert (core.role, core.leadership.confirmed_round) == (Role.FOLLOWER, 0)
     flush(core)
-    lead(core)
-    for _ in range(3):
-        tick(core, CONFIG.heartbeat_ticks)
-        acknowledge(core, "b", "c")
+    elect(core)
 
-    assert core.reads.take() == []
+    assert core.leadership.round_for_read() > core.leadership.confirmed_round

@@ -48,7 +48,7 @@ def test_target_when_one_voter_would_not_stand_is_the_other() -> None:
 
         core.transfer_to(None, unfit={unfit})
 
-        assert core.transfer_target == fit
+        assert core.leadership.heir == fit
         with pytest.raises(BusyError):
             lead().transfer_to(unfit, unfit={unfit})
 
@@ -109,7 +109,7 @@ def test_leader_goes_on_if_the_target_does_not_take_over() -> None:
         flush(core)
         acknowledge(core, "b", "c")
 
-    assert core.transfer_target is None
+    assert core.leadership.heir is None
     core.propose([b"x"])
 
 
@@ -123,7 +123,7 @@ def test_target_that_is_not_named_is_the_one_whose_log_is_furthest() -> None:
 
     core.transfer_to(None)
 
-    assert core.transfer_target == "c"
+    assert core.leadership.heir == "c"
 
 
 def test_who_is_no_voter_or_silent_is_not_a_target() -> None:
@@ -203,8 +203,8 @@ def test_heir_when_the_leaders_disk_is_short_of_room_is_one_with_which_a_majorit
     for follower, room in zip("bcde", others, strict=False):
         appends(core, follower)
         if room is not None:
-            last, round_ = core.log.last_index - (follower == "b"), core.followers.round
+            last, round_ = core.log.last_index - (follower == "b"), core.leadership.round
             core.step(AppendReply(follower, "a", core.term, True, last, round_, room=room))
 
-    heir = core.followers.heir_with_room(core.room)
+    heir = core.leadership.heir_with_room(core.room)
     assert heir in tuple(heirs) if heirs else heir is None

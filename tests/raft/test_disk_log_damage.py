@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from pathlib import Path
+from typing import cast
 
 import pytest
 
@@ -369,4 +370,14 @@ def test_open_when_written_by_another_version_then_told_to_use_that(
     path = tmp_path / "identity.json"
     path.write_bytes(disk_format.encode_identity({"format_version": version, "new": "field"}))
     with pytest.raises(UnknownFormatError, match=rf"identity\.json.*version {version}"):
+        recover(tmp_path)
+
+
+def test_open_when_an_entry_is_of_a_later_kind_then_told_to_use_that_version(
+    tmp_path: Path,
+) -> None:
+    """Its checksum is right, so it is no damage."""
+    write_log(tmp_path, [entry(1)._replace(kind=cast("EntryKind", 9))])
+
+    with pytest.raises(UnknownFormatError, match=r"unknown kind 9.*Start the version"):
         recover(tmp_path)

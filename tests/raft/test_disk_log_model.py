@@ -66,17 +66,6 @@ class LogMachine(RuleBasedStateMachine):
         data = bytes(size) + b"%d" % term
         return hard_state, [entry(index, term, data) for index in range(first, first + count)]
 
-    def _write_ahead(self, batch: list[Entry]) -> bool:
-        """Write a single entry's data ahead, as the node does with large ones."""
-        if len(batch) != 1:
-            return False
-        data = batch[0].data
-        file = self.log.write_ahead()
-        file.write(data[:5])
-        file.write(data[5:])
-        file.complete(data)
-        return True
-
     def _appended(self, hard_state: HardState, batch: list[Entry]) -> None:
         if batch:
             self.model[batch[0].index - self.first :] = batch
@@ -102,14 +91,9 @@ class LogMachine(RuleBasedStateMachine):
         step=st.integers(0, 2),
         size=st.sampled_from([0, 10, 700]),
         repeat=st.booleans(),
-        ahead=st.booleans(),
     )
-    def append(
-        self, back: int, count: int, step: int, size: int, repeat: bool, ahead: bool
-    ) -> None:
+    def append(self, back: int, count: int, step: int, size: int, repeat: bool) -> None:
         hard_state, batch = self._batch(back, count, step, size)
-        if ahead:
-            self._write_ahead(batch)
         changed = hard_state != self.hard_state or repeat
         self.log.append(hard_state if changed else None, batch)
         self._appended(hard_state, batch)
@@ -153,19 +137,15 @@ class LogMachine(RuleBasedStateMachine):
         count=st.integers(1, 5),
         size=st.sampled_from([0, 10, 700]),
         syncs=st.integers(0, 3),
-        ahead=st.booleans(),
     )
     def lose_power_in_append(
-        self, fate: st.DataObject, back: int, count: int, size: int, syncs: int, ahead: bool
+        self, fate: st.DataObject, back: int, count: int, size: int, syncs: int
     ) -> None:
         """Acknowledged entries are there.
 
         The batch that was being written is there, or nothing of it.
-
-        If its data was written ahead, the hard state may be there without the entry.
         """
         hard_state, batch = self._batch(back, count, 1, size)
-        ahead = ahead and self._write_ahead(batch)
         self.power.syncs_left = syncs
         done = False
         with suppress(OSError):
@@ -173,9 +153,8 @@ class LogMachine(RuleBasedStateMachine):
             done = True
         recovered = self._lose_power(fate)
         if done or recovered.hard_state == hard_state:
-            is_whole = recovered.term_runs[-1:] == ((batch[0].index, hard_state.term),)
-            assert is_whole or ahead
-            self._appended(hard_state, batch if is_whole else [])
+            assert recovered.term_runs[-1:] == ((batch[0].index, hard_state.term),)
+            self._appended(hard_state, batch)
         self._check_recovered()
 
     @rule(fate=st.data(), ahead=st.integers(1, 30), syncs=st.integers(0, 3))

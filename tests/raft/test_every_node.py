@@ -23,16 +23,12 @@ from raft.errors import (
     OutcomeUnknownError,
     OutdatedError,
 )
-from raft.messages import BROUGHT_BY, Program
 from raft.waiting import Pending
 from tests.raft.support.keys import command
 from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
-PROGRAM = Program(max(BROUGHT_BY), "9.9.9")  # one that knows all messages
-QUICK_NOW = replace(QUICK, program=PROGRAM)
-ENDLESS_NOW = replace(ENDLESS, program=PROGRAM)
-LEASES = replace(QUICK_NOW, lease_reads=True)
+LEASES = replace(QUICK, lease_reads=True)
 
 
 def increment(server: Server) -> object:
@@ -47,7 +43,7 @@ def increment(server: Server) -> object:
 
 
 def test_write_at_a_follower_is_answered_from_its_own_state(make_trio: Callable[..., Trio]) -> None:
-    trio = make_trio(ENDLESS_NOW)
+    trio = make_trio(ENDLESS)
     follower = trio.others(trio.leader())[0]
 
     assert increment(follower) == 1
@@ -58,9 +54,9 @@ def test_write_at_a_follower_is_answered_from_its_own_state(make_trio: Callable[
 def test_write_at_a_follower_when_it_is_large_then_has_more_time(
     make_trio: Callable[..., Trio],
 ) -> None:
-    trio = make_trio(ENDLESS_NOW)
+    trio = make_trio(ENDLESS)
     follower = trio.others(trio.leader())[0]
-    callers = follower.node._driver.callers
+    callers = follower.node.driver.callers
     callers._config = replace(callers._config, election_timeout_max_s=0.0)
 
     follower.node.propose([command("SET", "k", "v" * 8_000_000)], may_follow=True)
@@ -73,7 +69,7 @@ def test_write_when_its_leader_is_cut_off_then_the_next_one_does_it_once(
     make_trio: Callable[..., Trio],
 ) -> None:
     """At the old leader and at a follower: both have clients that wait."""
-    trio = make_trio(QUICK_NOW)
+    trio = make_trio(QUICK)
     old = trio.leader()
     follower = trio.others(old)[0]
     increment(old)
@@ -89,7 +85,7 @@ def test_write_when_its_leader_is_cut_off_then_the_next_one_does_it_once(
 
 @pytest.mark.slow
 def test_read_when_the_leader_changes_then_it_begins_anew(make_trio: Callable[..., Trio]) -> None:
-    trio = make_trio(QUICK_NOW)
+    trio = make_trio(QUICK)
     old = trio.leader()
     follower = trio.others(old)[0]
     increment(old)
@@ -110,7 +106,7 @@ def test_reads_when_the_leader_hands_over_and_one_needs_a_stamp_then_each_ends_o
     make_trio: Callable[..., Trio],
 ) -> None:
     """That one can't have its stamp yet, and is tried again. The others are on their way meanwhile."""
-    trio = make_trio(ENDLESS_NOW)
+    trio = make_trio(ENDLESS)
     leader, target, _ = trio.servers
     callers, core = leader.driver.callers, leader.driver.core
     trio.isolate(target)  # so it does not take over, and the transfer goes on
@@ -130,7 +126,7 @@ def test_reads_when_the_leader_hands_over_and_one_needs_a_stamp_then_each_ends_o
         callers.tick(1, 0.0)
     eventually(lambda: leader.fatal or {in_round, waiting} <= {*ended}, "both have ended")
     with leader.driver.changing:
-        core.transfer_target = None
+        core.leadership.heir = None
     eventually(lambda: leader.fatal or stamped in ended, "the third one too")
 
     assert leader.fatal == []
@@ -141,7 +137,7 @@ def test_read_that_was_asked_for_before_this_leader_was_elected_is_answered(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Its thread may have had to wait for the lock, and the election needed that too."""
-    leader = make_trio(ENDLESS_NOW).leader()
+    leader = make_trio(ENDLESS).leader()
     callers, core = leader.driver.callers, leader.driver.core
     ended: list[Pending] = []
 
@@ -158,7 +154,7 @@ def test_write_when_there_is_no_majority_then_its_outcome_is_unknown(
     make_trio: Callable[..., Trio],
 ) -> None:
     """After a time in which an election would have ended."""
-    trio = make_trio(QUICK_NOW)
+    trio = make_trio(QUICK)
     leader = trio.leader()
     for other in trio.others(leader):
         other.stop()
@@ -172,12 +168,12 @@ def test_write_at_a_follower_when_the_leaders_disks_are_full_then_it_is_refused(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its client gets a definite error, and the reason is known there before it asks."""
-    trio = make_trio(ENDLESS_NOW)
+    trio = make_trio(ENDLESS)
     leader = trio.leader()
     follower = trio.others(leader)[0]
     for server in trio.servers:
         monkeypatch.setattr(server.disk, "bytes_free", lambda: DISK_FLOOR_BYTES - 1)
-    eventually(follower.node.room_trouble, "the leader has told it")
+    eventually(lambda: follower.driver.callers.room_trouble, "the leader has told it")
 
     with pytest.raises(NoSpaceError):
         increment(follower)
@@ -187,13 +183,14 @@ def test_write_when_the_leader_is_full_then_it_waits_until_there_is_room(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Its caller is not asked again and again meanwhile."""
-    trio = make_trio(ENDLESS_NOW)
+    trio = make_trio(ENDLESS)
     leader = trio.leader()
     calls = Counter[str]()
     trio.isolate(leader)
-    leader.driver.core.config = replace(leader.driver.core.config, uncommitted_bytes_max=1)
+    leadership = leader.driver.core.leadership
+    leadership.config = replace(leadership.config, uncommitted_bytes_max=1)
     under_way = in_thread(partial(increment, leader))
-    eventually(lambda: leader.driver.core.is_full, "the first one waits for a majority")
+    eventually(lambda: leader.driver.core.leadership.is_full, "the first one waits for a majority")
 
     def count(done: Pending) -> None:
         calls[type(done.error).__name__] += 1
@@ -205,7 +202,7 @@ def test_write_when_the_leader_is_full_then_it_waits_until_there_is_room(
             callers.move_writes()
             assert callers.writes.has_waiting
     trio.heal()
-    leader.driver.core.followers.link_up(trio.others(leader)[0].member.member_id)
+    leader.driver.core.leadership.link_up(trio.others(leader)[0].member.member_id)
 
     eventually(lambda: calls, "there is room")
     assert calls == {"AskAgainError": 1}
@@ -217,7 +214,7 @@ def test_write_when_its_caller_knew_less_than_wanted_then_nobody_takes_it(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Neither the leader nor a follower that has yet to learn why."""
-    trio = make_trio(ENDLESS_NOW)
+    trio = make_trio(ENDLESS)
     leader = trio.leader()
     follower = trio.others(leader)[0]
     index = leader.set("k", "v")
@@ -258,9 +255,9 @@ def test_callers_when_there_has_been_no_leader_for_long_then_the_next_ones_wait_
     make_trio: Callable[..., Trio],
 ) -> None:
     """Those that come together with the outage wait for an election, and no one for two."""
-    trio = make_trio(ENDLESS_NOW)
+    trio = make_trio(ENDLESS)
     callers = trio.leader().driver.callers
-    timeout_s = 2 * ENDLESS_NOW.election_timeout_max_s
+    timeout_s = 2 * ENDLESS.election_timeout_max_s
 
     def patience_s() -> float:
         return callers.deadline_s() - time.monotonic()

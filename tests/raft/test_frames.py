@@ -12,7 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft.entries import DATA_BYTES_MAX, Entry, EntryKind
+from raft import frames, parts
+from raft.entries import DATA_BYTES_MAX, Entry, EntryKind, Part
 from raft.frames import (
     FRAME_BYTES_MAX,
     HANDSHAKE_BYTES_MAX,
@@ -323,6 +324,40 @@ def test_decode_handshake_of_an_encoded_one_gives_it_back_fit_to_print(
     assert name.node_id == "".join(c if c.isprintable() else "?" for c in text)
     assert reason.reason.isprintable()
     assert len(encode_handshake(refused)) <= HANDSHAKE_BYTES_MAX
+
+
+@pytest.mark.parametrize(("told", "protocol"), [("4 0.4.0", 4), ("6 0.5.0 ab cd", 6), ("9 1.0", 6)])
+def test_hello_without_a_protocol_has_that_of_its_level(told: str, protocol: int) -> None:
+    """Up to version 0.5.0 one number was both. A program's own level says nothing of later ones."""
+    assert frames._program(told.encode())[0].protocol == protocol
+
+
+def test_parts_stay_parts_on_their_way_to_the_leader() -> None:
+    """As a command, their bytes would reach the state machine."""
+    part = parts.drop(7)
+    decoder = FrameDecoder(CLUSTER, sender=A, to=B)
+
+    decoder.feed(encode_message(CLUSTER, Proposal(A, B, 4, 1, 2, 3, (bytes(part), part))))
+
+    (proposal,) = decoder.take()
+    assert isinstance(proposal, Proposal)
+    assert [(type(each), each) for each in proposal.commands] == [(bytes, part), (Part, part)]
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        Proposal(A, B, 4, 1, 2, 3, (Part(b"short"),)),
+        AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.PART, b"short"),), 6, 11),
+        AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.PROTOCOL, b"seven"),), 6, 11),
+    ],
+)
+def test_entry_that_no_node_could_apply_is_refused_at_the_port(message: Message) -> None:
+    decoder = FrameDecoder(CLUSTER, sender=A, to=B)
+    decoder.feed(encode_message(CLUSTER, message))
+
+    with pytest.raises(FrameError, match="body is wrong"):
+        list(decoder.take())
 
 
 @pytest.mark.slow

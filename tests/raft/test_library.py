@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import signal
@@ -9,12 +10,20 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
+import raft
+from tests.raft.support.keys import Keys
 from tests.raft.support.ports import free_ports
 from tests.raft.support.root import ROOT
 from tests.raft.support.waits import eventually
+
+README = (ROOT / "raft" / "README.md").read_text()
+COUNTER, WITH_TLS, USERS_TEST = re.findall(
+    r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL
+)
 
 
 class Counters:
@@ -23,9 +32,7 @@ class Counters:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         shutil.copytree(ROOT / "raft", directory / "raft")
-        readme = (directory / "raft" / "README.md").read_text()
-        (program,) = re.findall(r"^```python\n(.*?)^```$", readme, re.MULTILINE | re.DOTALL)
-        (directory / "counter.py").write_text(program)
+        (directory / "counter.py").write_text(COUNTER)
         self.ports = [str(port) for port in free_ports(3)]
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -52,7 +59,7 @@ class Counters:
         def found() -> tuple[str, int] | None:
             for port in self.processes:
                 counts = re.findall(
-                    rf"^{port} leads 3 voters: (\d+)$", self.says(port), re.MULTILINE
+                    rf"^{port} leads, 3 voters: (\d+)$", self.says(port), re.MULTILINE
                 )
                 if counts and int(counts[-1]) > above:
                     return port, int(counts[-1])
@@ -62,7 +69,7 @@ class Counters:
 
     def count_at(self, port: str) -> int:
         """The last count that this node has told, as a leader or not."""
-        return int((re.findall(r"(?:voters:|has) (\d+)", self.says(port)) or ["0"])[-1])
+        return int((re.findall(r"voters: (\d+)", self.says(port)) or ["0"])[-1])
 
 
 @pytest.fixture
@@ -94,3 +101,35 @@ def test_readme_program_when_its_leaders_are_killed_then_it_counts_on(counters: 
     text = "\n".join(map(counters.says, counters.ports))
     counts = re.findall(r"voters: (\d+)$", text, re.MULTILINE)
     assert len(set(counts)) == len(counts)
+
+
+@pytest.mark.slow
+def test_readme_test_passes() -> None:
+    names: dict[str, Any] = {}
+    exec(COUNTER.partition("port, *others")[0] + USERS_TEST, names)
+
+    names["test_count_survives_a_partition_and_a_crash"]()
+
+
+@pytest.mark.cluster
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+def test_readme_certificates_let_nodes_talk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (commands,) = re.findall(r"^```bash\n(openssl.*?)^```$", README, re.MULTILINE | re.DOTALL)
+    subprocess.run(["sh", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFT_SECRET", "ours")
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
+
+    def start(address: str, more: str = "") -> raft.Replica:
+        names: dict[str, Any] = {"raft": raft, "os": os, "Path": Path, "state": Keys()}
+        code = WITH_TLS.replace('"10.0.0.1:7001"', f"{address!r}{more}")
+        exec(code.replace('"data"', repr(address)), names)
+        return cast("raft.Replica", names["replica"])
+
+    with start(addresses[0], ", found=True") as first, start(addresses[1]) as second:
+        first.add_member(addresses[1])
+        assert second.wait_for_leader(60.0)
+        assert second.propose(b"INCR n") == 1
+        assert "certificate" not in second.status().trouble

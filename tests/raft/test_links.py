@@ -97,7 +97,7 @@ class Recorder:
             self.messages += messages
             self.heard.notify_all()
 
-    def on_part(self, member_id: str) -> None:
+    def on_bytes(self, member_id: str) -> None:
         self.note("part", member_id)
 
     def on_up(self, member_id: str) -> None:

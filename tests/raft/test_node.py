@@ -29,11 +29,11 @@ from raft.errors import (
 )
 from raft.frames import FrameError
 from raft.membership import Member
-from raft.messages import AppendReply, HashReport, SnapshotChunk
+from raft.messages import FIRST_PROGRAM, AppendReply, HashReport, SnapshotChunk
 from raft.timer import Ticker
 from raft.waiting import Pending
 from tests.raft.support.keys import KeysMachine, command
-from tests.raft.support.trio import QUICK, Server, Trio
+from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.proof]
@@ -76,13 +76,14 @@ def test_propose_when_a_command_fits_into_no_message_then_it_is_refused(shared_t
 
 
 def test_stamp_when_a_secondary_only_guesses_the_time_then_it_names_the_primary(
-    shared_trio: Trio,
+    make_trio: Callable[..., Trio],
 ) -> None:
-    """Programs of level 1 do not tell each other the time, so one that has just started guesses."""
-    follower = shared_trio.others(shared_trio.leader())[0]
+    """The first programs do not tell each other the time, so one that has just started guesses."""
+    trio = make_trio(replace(ENDLESS, program=FIRST_PROGRAM))
+    follower = trio.others(trio.leader())[0]
     follower.stop()
     follower.start()
-    shared_trio.leader()  # it has heard from the leader
+    trio.leader()  # it has heard from the leader
 
     with pytest.raises(NotLeaderError):
         follower.node.stamp_ms()
@@ -319,7 +320,7 @@ def test_stop_when_a_read_waits_then_it_ends_once(make_trio: Callable[..., Trio]
     leader.node.read_later(ended.append)
     answers = [
         AppendReply(
-            other.member.member_id, core.member_id, core.term, True, 0, core.followers.round
+            other.member.member_id, core.member_id, core.term, True, 0, core.leadership.round
         )
         for other in trio.others(leader)
     ]
@@ -665,7 +666,7 @@ def test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_s
 
     def is_promoted() -> bool:
         # Again and again, as a node does: it lets go of a link to a server that is no member yet.
-        newcomer.node.meet(leader.member)
+        newcomer.node.peers.meet(leader.member)
         return leader.status.voters == 2
 
     eventually(is_promoted, "it is promoted by itself")

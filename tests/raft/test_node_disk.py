@@ -62,7 +62,10 @@ def test_disk_when_the_primarys_alone_is_full_then_one_with_room_leads_and_goes_
         assert "the disk is almost full" in old.status.trouble
         with monkeypatch.context() as another:
             another.setattr(new.disk, "bytes_free", lambda: DISK_FLOOR_BYTES + 1)
-            eventually(new.node.room_trouble, "two of three are full: nobody could do better")
+            eventually(
+                lambda: new.driver.callers.room_trouble,
+                "two of three are full: nobody could do better",
+            )
             assert new.node.is_leader
         # First the leader's, or it would hand over to the other.
         eventually(lambda: not new.status.trouble, "the leader has room again")
@@ -104,7 +107,7 @@ def test_disk_when_a_secondarys_is_full_then_it_names_the_primary_to_who_writes(
     victim = trio.others(leader)[0]
 
     monkeypatch.setattr(victim.disk, "bytes_free", lambda: DISK_FLOOR_BYTES - 1)
-    eventually(lambda: victim.node._driver.callers.room is Room.NONE, "it notices")
+    eventually(lambda: victim.node.driver.callers.room is Room.NONE, "it notices")
 
     with pytest.raises(NotLeaderError) as told:
         victim.set("k", "v")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, get_args
 
@@ -13,7 +14,7 @@ import pytest
 from raft.forwarding import Stream
 from raft.frames import encode_message
 from raft.links import PeerLink
-from raft.messages import BROUGHT_BY, AppendEntries, Message, Program, Proposal
+from raft.messages import BROUGHT_BY, FIRST_PROGRAM, AppendEntries, Message, Program, Proposal
 from tests.raft.support.released import RELEASED, older_tree
 from tests.raft.support.trio import ENDLESS, Trio
 from tests.raft.support.waits import eventually
@@ -77,7 +78,7 @@ def test_program_that_was_released_reads_the_messages_of_its_level(
         check=True,
     )
 
-    program = Program(RELEASED[version].level, version)
+    program = Program(1, version, protocol=RELEASED[version].level)
     assert read.stdout.splitlines() == [str(m) if program.knows(m) else "" for m in messages]
 
 
@@ -94,7 +95,7 @@ def test_node_when_the_leaders_program_is_older_then_it_is_not_asked_what_it_can
         sent.extend(queued for queued in link._queue if queued is message)
 
     monkeypatch.setattr(PeerLink, "put", noted)
-    trio = make_trio(ENDLESS)  # of the first program
+    trio = make_trio(replace(ENDLESS, program=FIRST_PROGRAM))
     follower = trio.others(trio.leader())[0]
     forwarding = follower.driver.callers.forwarding
     with follower.driver.changing:

@@ -105,7 +105,7 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
         index = driver.core.propose([command("SET", "k", "2")])
         driver.replicator.queue_due_locked(tells_commit=True)
         with_entry = driver.links.take_due()
-        driver.core.followers.start_round()
+        driver.core.leadership.start_round()
         driver.replicator.queue_due_locked(tells_commit=True)
         heartbeats = driver.links.take_due()
     for link in (*heartbeats, *with_entry):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raft.core import RaftCore
 from raft.messages import AppendReply
 from raft.reads import Lease
-from tests.raft.support.raft_servers import append, lead, server
+from tests.raft.support.raft_servers import Readers, append, lead, server
 
 TIMEOUT_S = 10.0
 
@@ -15,7 +15,7 @@ def leader() -> RaftCore:
     core = server()
     lead(core)
     for name in ("b", "c"):
-        core.followers.append_for(name)
+        core.leadership.append_for(name)
         reply(core, name)
     assert asked(core) == []
     return core
@@ -23,29 +23,31 @@ def leader() -> RaftCore:
 
 def reply(core: RaftCore, name: str) -> None:
     """This follower answers the present round."""
-    core.step(AppendReply(name, "a", core.term, True, core.log.last_index, core.followers.round))
+    core.step(AppendReply(name, "a", core.term, True, core.log.last_index, core.leadership.round))
 
 
 def asked(core: RaftCore) -> list[str]:
     """The followers that are sent something now."""
-    return [name for name in ("b", "c") if core.followers.append_for(name) is not None]
+    return [name for name in ("b", "c") if core.leadership.append_for(name) is not None]
 
 
 def test_read_asks_no_more_followers_than_a_majority_needs() -> None:
     """There may be thousands of rounds a second."""
     core = leader()
 
-    core.read_index("r")
+    reads = Readers(core)
+    reads.add("r")
 
     (one,) = asked(core)
     reply(core, one)
-    assert core.reads.take() == [(core.log.commit_index, ["r"])]
+    assert reads.take() == [(core.log.commit_index, ["r"])]
 
 
 def test_read_when_the_one_that_is_asked_says_nothing_then_all_are_asked() -> None:
     """After a tick or two, and not only with the next heartbeat. The next read asks who answers."""
     core = leader()
-    core.read_index("r")
+    reads = Readers(core)
+    reads.add("r")
     (silent,) = asked(core)
     other = "c" if silent == "b" else "b"
 
@@ -54,8 +56,8 @@ def test_read_when_the_one_that_is_asked_says_nothing_then_all_are_asked() -> No
 
     assert asked(core) == [other]
     reply(core, other)
-    assert core.reads.take() == [(core.log.commit_index, ["r"])]
-    core.read_index("next")
+    assert reads.take() == [(core.log.commit_index, ["r"])]
+    reads.add("next")
     assert asked(core) == [other]
 
 
@@ -64,8 +66,8 @@ def test_reads_without_a_pause_do_not_keep_heartbeats_from_the_others() -> None:
     core = leader()
     heard = {"b": 0, "c": 0}
 
-    for number in range(2 * core.config.heartbeat_ticks + 1):
-        core.read_index(number)
+    for _ in range(2 * core.config.heartbeat_ticks + 1):
+        core.leadership.round_for_read()
         for name in asked(core):
             heard[name] += 1
             reply(core, name)
@@ -86,24 +88,24 @@ class Leading:
         self.core: RaftCore = server()
         lead(self.core)
         self.lease.begin()
-        self.lease.follow(self.core.followers)
+        self.lease.follow(self.core.leadership)
 
     def after(self, seconds: float) -> None:
         self.now_s += seconds
-        self.lease.follow(self.core.followers)
+        self.lease.follow(self.core.leadership)
 
     def begin_round(self) -> None:
-        self.core.read_index(object())
-        self.lease.follow(self.core.followers)
+        self.core.leadership.round_for_read()
+        self.lease.follow(self.core.leadership)
 
     def answer(self, round_: int | None = None) -> None:
         core = self.core
         core.step(
             AppendReply(
-                "b", "a", core.term, True, core.log.last_index, round_ or core.followers.round
+                "b", "a", core.term, True, core.log.last_index, round_ or core.leadership.round
             )
         )
-        self.lease.follow(core.followers)
+        self.lease.follow(core.leadership)
 
 
 def test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered() -> None:
@@ -136,7 +138,7 @@ def test_lease_is_not_renewed_by_a_round_that_was_answered_before() -> None:
 def test_lease_is_not_renewed_by_an_answer_to_an_earlier_round() -> None:
     leading = Leading()
     leading.begin_round()
-    earlier = leading.core.followers.round
+    earlier = leading.core.leadership.round
     leading.answer()
     leading.after(7.0)
     leading.begin_round()
@@ -155,12 +157,12 @@ def test_lease_ends_with_the_leadership() -> None:
     assert leading.lease.is_valid()
 
     leading.core.step(append(leading.core.term + 1))
-    leading.lease.follow(leading.core.followers)
+    leading.lease.follow(leading.core.leadership)
     assert not leading.lease.is_valid()
 
     lead(leading.core)
     leading.lease.begin()
-    leading.lease.follow(leading.core.followers)
+    leading.lease.follow(leading.core.leadership)
     assert not leading.lease.is_valid()
 
 

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import builtins
 import errno
+import re
 import socket
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import raft
+from raft import snapshots
+from raft.entries import Entry, EntryKind
 from raft.errors import StateError
+from raft.frames import Hello
 from raft.sockets import AddressError
 from raft.state import StateFile
+from raft.trust import Trust
+from tests.raft.support.certificates import make_certificates
 from tests.raft.support.ports import free_ports
-from tests.raft.support.trio import QUICK
+from tests.raft.support.trio import QUICK, Trio
 from tests.raft.support.waits import eventually
 
 SHORT_LOG = raft.NodeConfig(0.2, 0.8, 1.2, log_bytes_max=8000)
@@ -50,7 +58,7 @@ class Place:
         self.replicas: list[raft.Replica] = []
 
     def start(
-        self, number: int, *, found: bool = False, config: raft.NodeConfig = QUICK
+        self, number: int, *, found: bool = False, config: raft.NodeConfig = QUICK, **more: Any
     ) -> tuple[raft.Replica, Words]:
         words, address = Words(), self.addresses[number]
         replica = raft.Replica(
@@ -58,13 +66,14 @@ class Place:
             found=found,
             config=config,
             on_fatal=self.failures.append,
+            **more,
         )
         self.replicas.append(replica)
         return replica, words
 
-    def founded(self, config: raft.NodeConfig = QUICK) -> tuple[raft.Replica, Words]:
+    def founded(self, config: raft.NodeConfig = QUICK, **more: Any) -> tuple[raft.Replica, Words]:
         """The first node of a cluster, which leads."""
-        replica, words = self.start(0, found=True, config=config)
+        replica, words = self.start(0, found=True, config=config, **more)
         assert replica.wait_for_leader(10.0)
         return replica, words
 
@@ -103,9 +112,25 @@ def let_in(replica: raft.Replica, address: str, voters: int) -> None:
 
 def test_public_names_are_found() -> None:
     """They are imported when they are first used."""
-    assert all(getattr(raft, name).__name__ == name for name in raft.__all__)
+    assert all(getattr(raft, name) is not None for name in raft.__all__)
     with pytest.raises(AttributeError, match="no attribute 'Cluster'"):
         raft.Cluster  # noqa: B018
+
+
+def test_errors_that_the_front_door_names_are_public() -> None:
+    """In its docstrings, and in the README."""
+    texts = [Path(raft.__file__).with_name(name) for name in ("replica.py", "node.py", "README.md")]
+    named = {name for text in texts for name in re.findall(r"\b[A-Z]\w+Error\b", text.read_text())}
+
+    assert named - {*raft.__all__, *dir(builtins)} == set()
+
+
+def test_members_that_a_node_had_in_earlier_versions_are_there(shared_trio: Trio) -> None:
+    node: Any = shared_trio.leader().node
+
+    assert all(hasattr(node, name) for name in raft.node._MOVED)
+    assert (node.is_alive(node.identity.member_id), node.room_trouble()) == (True, "")
+    assert not hasattr(node, "no_such_member")
 
 
 def test_node_when_it_was_founded_and_starts_again_then_it_goes_on_alone(place: Place) -> None:
@@ -138,7 +163,7 @@ def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
     start, before = threading.Thread.start, set(threading.enumerate())
 
     def start_most(thread: threading.Thread) -> None:
-        if thread.name == "payload-writer":
+        if thread.name == "state-mover":
             raise RuntimeError("can't start new thread")
         start(thread)
 
@@ -184,9 +209,7 @@ def test_new_node_when_the_log_begins_later_then_it_gets_the_saved_state(place: 
     let_in(first, place.addresses[1], voters=2)
 
     eventually(lambda: copy.all == words.all, "it has the same words")
-    with pytest.raises(raft.NotLeaderError) as refused:
-        second.propose(b"a")
-    assert refused.value.leader.node_id == place.addresses[0]
+    assert second.propose(b"a") == 41, "the state has told it that it may hand commands over"
 
 
 @pytest.mark.slow
@@ -267,3 +290,138 @@ def test_received_state_when_the_disk_is_full_then_it_is_refused_and_the_present
     writer.abort()
     assert words.all == ["new"]
     assert [path.name for path in (tmp_path / "receiver").iterdir()] == ["state"]
+
+
+# ---- Who may connect ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("secret", ["other", ""])
+def test_node_with_another_secret_is_not_let_in(place: Place, secret: str) -> None:
+    first, _ = place.founded(secret="ours")
+    stranger, _ = place.start(1, secret=secret)
+
+    with pytest.raises(raft.BusyError, match="another cluster secret"):
+        first.add_member(place.addresses[1])
+
+    assert len(first.status().members) == 1
+    assert stranger.wait_for_leader(0.0) is None
+
+
+@pytest.mark.parametrize("known", [(), (b"other",)])
+def test_new_node_is_not_taken_by_a_cluster_that_lacks_its_secret(
+    place: Place, known: tuple[bytes, ...]
+) -> None:
+    """It would belong to that cluster for good, and its own could never let it in."""
+    new, _ = place.start(1, secret="ours")
+    identity = new._disk.identity
+    assert identity is not None
+    hello = Hello("c" * 16, "d" * 16, identity.member_id, "e" * 16, False, "stranger")
+    host, _, port = place.addresses[1].rpartition(":")
+    with socket.create_connection((host, int(port))) as sock:
+        Trust(lambda: known).greet(sock, hello, 60.0)
+        sock.settimeout(60.0)
+        assert sock.recv(1) == b""
+
+    first, _ = place.founded(secret="ours")
+    let_in(first, place.addresses[1], voters=2)
+
+
+@pytest.mark.slow
+def test_secret_and_tls_are_turned_on_one_node_after_the_other(
+    place: Place, tmp_path: Path
+) -> None:
+    """In two rounds, as the README says. Afterwards a node without a certificate is refused."""
+    tls = make_certificates(tmp_path)
+    nodes = [place.founded()[0], place.start(1)[0], place.start(2)[0]]
+    let_in(nodes[0], place.addresses[1], voters=2)
+    let_in(nodes[0], place.addresses[2], voters=3)
+    count = 0
+
+    for secret, is_optional in ((["ours", ""], True), (["ours"], False)):
+        for number in range(3):
+            nodes[number].close()
+            nodes[number], _ = place.start(number, secret=secret, tls=tls, tls_optional=is_optional)
+            for node in nodes:
+                count += 1
+                assert proposed(node, "a") == count
+
+    nodes[2].close()
+    (place.directory / "2").rename(place.directory / "lost")
+    place.start(2, secret="ours")
+    with pytest.raises(raft.BusyError, match="secret and TLS"):
+        eventually(lambda: nodes[0].add_member(place.addresses[2]), "its death is noticed")
+
+
+@pytest.mark.parametrize(
+    ("wrong", "error", "words"),
+    [
+        ({"address": "7001"}, ValueError, "host:port"),
+        ({"secret": b"bytes"}, TypeError, "a secret is a str"),
+        ({"secret": None}, TypeError, "a secret is a str"),
+        ({"secret": []}, ValueError, "empty"),
+        ({"tls": raft.TlsFiles(Path("a"), Path("b"))}, ValueError, "authority"),
+        ({"tls": raft.TlsFiles(Path("a"), Path("b"), Path("c"))}, raft.CertificateError, "read"),
+        ({"config": raft.NodeConfig(heartbeat_interval_s=9)}, ValueError, "heartbeat"),
+    ],
+)
+def test_wrong_argument_is_refused_before_anything_is_written(
+    tmp_path: Path, wrong: dict[str, Any], error: type[Exception], words: str
+) -> None:
+    with pytest.raises(error, match=words):
+        raft.Replica(tmp_path / "data", Words(), **{"address": "127.0.0.1:1", **wrong})
+
+    assert not (tmp_path / "data").exists()
+
+
+# ---- Faults ------------------------------------------------------------------------------------
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.parametrize("where", ["log", "apply", "save"])
+def test_fault_ends_the_node_and_not_the_process(
+    place: Place, monkeypatch: pytest.MonkeyPatch, where: str
+) -> None:
+    """Its caller hears of it. Half a command is not saved, and the directory can be used again."""
+    before = set(threading.enumerate())
+    replica, words = place.founded()
+    proposed(replica, "a")
+    fault = OSError(errno.EIO, "broken") if where == "log" else SystemExit("broken")
+
+    def fail(*_: object) -> None:
+        words.all.append("half")
+        raise fault
+
+    with monkeypatch.context() as patch:
+        owner, name = (replica._disk, "append") if where == "log" else (words, where)
+        patch.setattr(owner, name, fail)
+        if where == "save":
+            patch.setattr(snapshots, "SAVE_INTERVAL_S", 0.0)
+        else:
+            with pytest.raises(raft.OutcomeUnknownError):
+                replica.propose(b"b")
+        eventually(lambda: place.failures, "the program is called back")
+
+    assert place.failures.pop() is fault
+    for call in (lambda: replica.propose(b"c"), lambda: replica.read(bool), replica.status):
+        with pytest.raises(raft.FailedError, match="broken") as failed:
+            call()
+        assert failed.value.__cause__ is fault
+    assert not replica.is_leader
+    eventually(lambda: not set(threading.enumerate()) - before, "its threads have ended")
+    again, words = place.founded()
+    assert again.read(lambda: words.all) == (["a", "b"] if where == "apply" else ["a"])
+
+
+def test_saved_state_of_a_later_protocol_is_refused_with_its_number(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = StateFile(tmp_path, Words())
+    machine.apply([Entry(1, 1, EntryKind.PROTOCOL, b"%d" % raft.PROTOCOL)])
+    machine.begin_save(machine.position)()
+    later = Entry(2, 1, EntryKind.PROTOCOL, b"%d" % (raft.PROTOCOL + 1))
+    with pytest.raises(raft.NewerProgramNeededError, match="start the version"):
+        machine.apply([later])
+    monkeypatch.setattr(raft.state, "PROTOCOL", raft.PROTOCOL - 1)
+
+    with pytest.raises(StateError, match=f"agreed on protocol {raft.PROTOCOL}"):
+        StateFile(tmp_path, Words())

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from raft import followers
+from raft import leadership
 from raft.core import RaftCore
 from raft.entries import Entry, HardState
 from raft.errors import NoLeaderError, NotLeaderError
@@ -29,6 +29,7 @@ from raft.messages import AppendEntries, Message, SnapshotChunk, SnapshotOutcome
 from raft.ready import RaftConfig, Ready, Role, SnapshotDue
 from tests.raft.support.raft_servers import (
     CONFIG,
+    Readers,
     SimDisk,
     SimState,
     describe,
@@ -72,6 +73,7 @@ class Stage:
         self.waiting: list[Message] = []
         self.cuts: set[frozenset[str]] = set()
         self.trace: list[str] = []
+        self._reads: dict[RaftCore, Readers] = {}
         self.sent_states: list[SimState] = []
         self.silent = False  # events are printed, messages are not
         self.sentences: list[tuple[str, Callable[..., None]]] = [
@@ -129,8 +131,8 @@ class Stage:
             core.advance(ready)
         if server.stalled and server.writing is None:
             server.writing = core.ready()
-        for peer in core.followers.progress:
-            while (append := core.followers.append_for(peer)) is not None:
+        for peer in core.leadership.progress:
+            while (append := core.leadership.append_for(peer)) is not None:
                 if isinstance(append, SnapshotDue):
                     self._start_sending(server, core, peer)
                 else:
@@ -153,8 +155,11 @@ class Stage:
             server.told_removed = True
             self.trace.append(f"{server.name} knows that it was removed")
         self.trace += [f"{server.name} says: {notice}" for notice in core.take_notices()]
-        for index, tokens in core.reads.take():
+        for index, tokens in self._readers(core).take():
             self.trace += [f"{server.name} may read {token} at {index}" for token in tokens]
+
+    def _readers(self, core: RaftCore) -> Readers:
+        return self._reads.setdefault(core, Readers(core))
 
     def _deliver(self, message: Message) -> None:
         server = self.servers.get(message.to)
@@ -168,12 +173,12 @@ class Stage:
                 self._install(server, server.core, message)
             elif isinstance(message, SnapshotReply):
                 index = self.sent_states[message.snapshot_id - 1].snapshot.index
-                server.core.followers.snapshot_ended(message.sender, index)
+                server.core.leadership.snapshot_ended(message.sender, index)
             self._work(server)
 
     def _start_sending(self, server: Server, core: RaftCore, peer: str) -> None:
         """Send the whole state as one chunk."""
-        core.followers.snapshot_started(peer)
+        core.leadership.snapshot_started(peer)
         self.sent_states.append(server.disk.state)
         number = len(self.sent_states)
         self.waiting.append(SnapshotChunk(server.name, peer, core.term, number, 0, b"", True))
@@ -226,8 +231,8 @@ class Stage:
     def send_heartbeats(self, name: str) -> None:
         """Time passes only for this leader, until a round begins."""
         core = self._core(name)
-        begun = core.followers.round
-        while core.followers.round == begun and core.role is Role.LEADER:
+        begun = core.leadership.round
+        while core.leadership.round == begun and core.role is Role.LEADER:
             core.tick()
         self._work(self.servers[name])
 
@@ -253,7 +258,7 @@ class Stage:
         server.start()
         for other in self.servers.values():
             if other.core is not None:
-                other.core.followers.link_up(name)
+                other.core.leadership.link_up(name)
                 self._work(other)
 
     def stall(self, name: str) -> None:
@@ -338,7 +343,7 @@ class Stage:
     def read(self, token: str, name: str) -> None:
         """A client asks for a linearizable read."""
         try:
-            self._core(name).read_index(token)
+            self._readers(self._core(name)).add(token)
         except (NoLeaderError, NotLeaderError):
             self.trace.append(f"{name} does not lead")
         self._work(self.servers[name])
@@ -377,7 +382,7 @@ def perform(text: str) -> str:
 @pytest.fixture(autouse=True)
 def window(monkeypatch: pytest.MonkeyPatch) -> None:
     """Several appends may be under way to one follower in these stories."""
-    monkeypatch.setattr(followers, "INFLIGHT_MESSAGES_MAX", 4)
+    monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)

@@ -6,6 +6,7 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,7 +15,8 @@ from raft.disk_log import ReplicationLog
 from raft.entries import Entry, EntryKind, HardState
 from raft.machine import SnapshotReader
 from raft.membership import Member, Membership
-from raft.messages import SnapshotChunk, SnapshotOutcome
+from raft.messages import SnapshotChunk, SnapshotOutcome, SnapshotReply
+from raft.parts import cut
 from tests.raft.support.kept import Kept, no_room
 from tests.raft.support.keys import KeysMachine
 from tests.raft.support.waits import eventually
@@ -87,9 +89,10 @@ def test_sending_when_the_leadership_ends_then_it_is_over(kept: Kept) -> None:
 
 def _is_closed(reader: SnapshotReader) -> bool:
     try:
-        return not reader.read(0, 1)  # no state is empty
+        reader.read(0, 1)
     except OSError:
         return True
+    return False
 
 
 def test_follower_when_it_needs_a_state_again_at_once_then_it_is_named(
@@ -217,3 +220,81 @@ def test_backup_while_a_state_is_installed_waits_for_it(kept: Kept) -> None:
     thread.join()
 
     assert backed_up
+
+
+def test_follower_when_it_installs_a_state_for_very_long_then_its_leader_waits(
+    kept: Kept, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise it gets the next state, for which it needs as long, and so on for ever."""
+    times_s = [1000.0]
+    monkeypatch.setattr(snapshots, "time", SimpleNamespace(monotonic=lambda: times_s[-1]))
+    (tmp_path / "follower").mkdir()
+    leader, follower = kept, Kept(tmp_path / "follower", KeysMachine(tmp_path / "follower"))
+
+    def carry() -> None:
+        _make_moves(leader)
+        while leader.host.posted:
+            chunk = leader.host.posted.pop(0)
+            assert isinstance(chunk, SnapshotChunk)
+            follower.keeper.on_chunk(chunk)
+
+    def answer(chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome) -> None:
+        ids = "follower", "me", 1, chunk.snapshot_id
+        leader.keeper.on_reply(SnapshotReply(*ids, received_bytes, outcome))
+
+    def load() -> None:
+        for _ in range(round(3 * snapshots.SILENCE_S / 5)):
+            times_s.append(times_s[-1] + 5)
+            leader.keeper._resend_late()
+            carry()
+
+    monkeypatch.setattr(follower.host, "answer_chunk", answer)
+    follower.host.while_installing = load
+    leader.keeper.lead(1)
+    leader.keeper._begin_sending("follower")
+    carry()
+
+    follower.keeper._install_received()
+
+    assert leader.host.ended == [("follower", 0)]
+    follower.disk.close()
+
+
+def _make_moves(kept: Kept) -> None:
+    while not kept.keeper.moves.empty():
+        move = kept.keeper.moves.get()
+        assert move is not None
+        move()
+
+
+def test_half_a_state_when_its_leader_is_gone_then_it_is_dropped(
+    kept: Kept, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next leader may still have the log, and send none. It takes as much room as all of the data."""
+    monkeypatch.setattr(snapshots, "POLL_S", 0.01)
+    kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 7, 0, b"half", is_last=False))
+    kept.keeper._drop_silent()
+    assert kept.keeper.is_receiving, "its leader was heard just now"
+    monkeypatch.setattr(snapshots, "SILENCE_S", 0.0)
+    threads = [threading.Thread(target=run) for run in (kept.keeper.run, kept.keeper.run_moves)]
+    for thread in threads:
+        thread.start()
+
+    try:
+        eventually(lambda: not kept.keeper.is_receiving, "it is dropped")
+    finally:
+        kept.keeper.stop()
+        for thread in threads:
+            thread.join()
+
+
+def test_save_is_not_due_for_parts_of_a_long_command(kept: Kept) -> None:
+    """They would be written to the state only to be deleted there soon after."""
+    parts, _ = cut(1, [bytes(1 << 20)], 0, 1 << 18)
+    entries = [Entry(index, 1, EntryKind.PART, part) for index, part in enumerate(parts, 1)]
+    kept.disk.append(HardState(1, None), entries)
+    assert kept.keeper._is_save_due()
+
+    kept.machine.parts.apply(entries, lambda seen: [None] * len(seen), kept.machine.stamped)
+
+    assert not kept.keeper._is_save_due()

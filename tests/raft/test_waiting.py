@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from raft.errors import NoLeaderError
-from raft.waiting import Pending, Reads
-
-NO_PRIMARY = NoLeaderError("late")
+from raft.reads import Reads
+from raft.waiting import Pending
 
 
-def read(at_least: int = 0, deadline_s: float = 100.0) -> Pending:
-    reader = Pending(1, deadline_s, lambda _: None)
-    reader.last = at_least
+def read(ticket: int, read_index: int) -> Pending:
+    reader = Pending(1, 100.0, lambda _: None)
+    reader.ticket, reader.last = ticket, read_index
     return reader
 
 
@@ -21,59 +19,47 @@ def reads_of(*readers: Pending) -> Reads:
     return reads
 
 
-def test_read_when_it_is_confirmed_then_it_waits_until_that_index_is_applied() -> None:
-    """Source: thesis 6.4, steps 4 and 5."""
-    early, late, far = read(), read(), read(at_least=9)
+def test_read_waits_until_its_round_is_confirmed_and_its_index_applied() -> None:
+    """Source: thesis 6.4, steps 3 to 5."""
+    early, late, far = read(1, 3), read(2, 3), read(1, 9)
     reads = reads_of(early, late, far)
 
-    assert reads.confirmed(3, [early], applied_index=3) == [early]
-    assert reads.confirmed(5, [late], applied_index=3) == []
-    assert reads.confirmed(5, [far], applied_index=5) == []
-    assert reads.reached(5) == [late]
-    assert reads.reached(9) == [far]
-    assert reads.is_empty
+    assert reads.take_due(0, 3) == []
+    assert reads.take_due(1, 3) == [early]
+    assert reads.take_due(2, 8) == [late]
+    assert reads.take_due(2, 9) == [far]
+    assert not reads.waiting
 
 
-def test_read_that_waits_too_long_is_given_up() -> None:
-    """That it was not done is certain (promise G4)."""
-    old, new = read(deadline_s=11.0), read(deadline_s=21.0)
-    reads = reads_of(old, new)
+def test_read_that_needs_no_round_goes_on_though_nothing_else_has_changed() -> None:
+    """A lease, or the leader's answer, stands for its round."""
+    reads = reads_of(read(5, 3))
+    assert reads.take_due(4, 3) == []
 
-    assert reads.late(10.5, NO_PRIMARY) == []
-    assert reads.late(15.0, NO_PRIMARY) == [old]
-    assert reads.late(15.0, NO_PRIMARY) == []
+    reads.add(by_lease := read(0, 3))
 
-    assert (old.error, new.error) == (NO_PRIMARY, None)
+    assert reads.take_due(4, 3) == [by_lease]
 
 
 def test_read_that_was_given_up_is_not_done_when_it_is_confirmed_after_all() -> None:
-    """The core does not know; to finish it twice would answer its client twice."""
-    first, second, third = read(), read(deadline_s=1.0), read()
-    reads = reads_of(first, second, third)
-    assert reads.confirmed(7, [first], applied_index=5) == []
+    """To finish it twice would answer its client twice."""
+    first, second = read(1, 3), read(1, 3)
+    reads = reads_of(first, second)
 
-    assert reads.take_all() == [first, second, third]
-    assert reads.reached(7) == []
-    assert reads.confirmed(7, [second, third], applied_index=7) == []
+    assert reads.take(lambda reader: reader is first) == [first]
 
-
-def test_read_that_is_named_twice_is_done_once() -> None:
-    reader, other = read(), read()
-    reads = reads_of(reader, other)
-
-    assert reads.confirmed(5, [reader, reader], applied_index=5) == [reader]
-    assert reads.confirmed(6, [other, other], applied_index=5) == []
-    assert reads.reached(6) == [other]
+    assert reads.take_due(1, 3) == [second]
+    assert reads.take() == []
 
 
-def test_reads_that_begin_anew_keep_their_places_and_wait_for_another_index() -> None:
-    """Whoever has waited longest is given up first."""
-    old, new = read(deadline_s=11.0), read(deadline_s=21.0)
-    reads = reads_of(old, new)
-    reads.confirmed(5, [old], applied_index=4)
+def test_read_that_begins_anew_waits_for_a_round_of_the_new_leadership() -> None:
+    """That one counts from 1 again."""
+    reader = read(2, 3)
+    reads = reads_of(reader)
+    assert reads.take_due(1, 3) == []
 
-    for reader in reads.restart():
-        reads.add(reader)
+    assert reads.take() == [reader]
+    reader.ticket = 1
+    reads.add(reader)
 
-    assert reads.reached(5) == []
-    assert reads.late(15.0, NO_PRIMARY) == [old]
+    assert reads.take_due(1, 3) == [reader]

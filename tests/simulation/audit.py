@@ -51,7 +51,7 @@ class Audits:
                 state_hash = server.store.hash_at(applied_index)
                 assert state_hash is not None
                 state_hash ^= server.lie
-                reports = audit.ask(core.term, core.followers.progress, applied_index, state_hash)
+                reports = audit.ask(core.term, core.leadership.progress, applied_index, state_hash)
         elif question is not None:
             there = server.store.hash_at(question.applied_index)
             reports = audit.answer(applied_index, None if there is None else there ^ server.lie)

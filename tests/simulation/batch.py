@@ -47,7 +47,7 @@ UNREACHABLE = [
     "if entry.index <= self.log.commit_index:|if reply.match_index > self.log.last_index or",
     # The simulation has no large values, no signs of life but whole messages, and no disk that runs
     # full.
-    "if self.needs_payload|def await_payload|def may_answer_at_once|def hear_part|def heir_with_room",
+    "if self.needs_payload|def await_payload|def may_answer_at_once|def hear_bytes|def heir_with_room",
     # Questions that only a real node asks, and bytes that are no membership.
     "def new_id|def found_anew|def objection_to|def just_ended|except .TypeError, AttributeError",
 ]

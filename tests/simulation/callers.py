@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.protocol.replies import Argv
 from kvstore.state.payload import PLAIN, encode_batch, encode_payload, restamped
-from kvstore.state.store import Result
 from kvstore.state.upkeep import purge_request
+from kvstore.version import PARTS_LEVEL, SERVING_LEVEL
 from raft.callers import Callers
 from raft.entries import Entry
 from raft.membership import MemberId
@@ -33,6 +33,7 @@ from raft.messages import (
     ReadIndexReply,
     Room,
 )
+from raft.parts import Outcome, Parts
 from raft.ready import Role
 from raft.waiting import Pending
 
@@ -62,6 +63,27 @@ class SimLinks:
         return peer.program.program if peer else FIRST_PROGRAM
 
 
+class SimMachine:
+    """The state machine of a server, as its callers need it."""
+
+    stamped = staticmethod(restamped)
+
+    def __init__(self, server: SimServer) -> None:
+        self._server = server
+
+    @staticmethod
+    def stamp(now_ms: int) -> bytes:
+        return encode_payload(now_ms, purge_request(()))
+
+    @property
+    def protocol(self) -> int:
+        return min(self._server.store.agreement.level, PARTS_LEVEL)
+
+    @property
+    def parts(self) -> Parts:
+        return self._server.store.parts
+
+
 class SimCallers:
     """Those who wait at one run of a server."""
 
@@ -72,8 +94,10 @@ class SimCallers:
         self.full_until = 0.0  # the disk has no room for writes
         self.boot = cluster.rng.getrandbits(64)
         needed: dict[str, Any] = {
-            "config": SimpleNamespace(async_replication=False),
-            "machine": SimpleNamespace(stamp=_stamp, stamped=restamped),
+            "config": SimpleNamespace(
+                async_replication=False, election_timeout_max_s=cluster.config.election_ticks_max
+            ),
+            "machine": SimMachine(server),
             "links": SimLinks(cluster, server),
             "applier": server,
             "disk_health": SimpleNamespace(room_trouble=_room_trouble),
@@ -86,6 +110,7 @@ class SimCallers:
             boot_id=f"{self.boot:016x}",
             calls=self._calls,
             wake=lambda: None,
+            now_s=lambda: cluster.now,
             **needed,
         )
 
@@ -95,7 +120,7 @@ class SimCallers:
     def may_write(self) -> bool:
         """Whether this server takes writes though another leads: all members have to know marks."""
         server = self._server
-        return bool(server.store.agreement.level == server.program.level)
+        return bool(SERVING_LEVEL <= server.store.agreement.level == server.program.level)
 
     def write(self, commands: Sequence[Argv], on_done: Callable[[Pending], None]) -> None:
         """Have these done, each as an entry. Raises RaftError: then none was, or will be."""
@@ -103,7 +128,10 @@ class SimCallers:
         knows_time = server.core.role is Role.LEADER and clock.is_sure
         now_ms, level = clock.now_ms() if knows_time else 0, server.store.agreement.level
         payloads = [encode_batch(now_ms, [(PLAIN, argv)], level) for argv in commands]
-        self.node.write(self._pending(on_done, payloads, needs_stamp=not knows_time))
+        self._cluster.ledger.on_written(payloads)
+        pending = self._pending(on_done, payloads, needs_stamp=not knows_time)
+        pending.keeps_place = self._cluster.chance(self._cluster.habits.keeps_place)
+        self.node.write(pending)
 
     def read(self, on_done: Callable[[Pending], None], *, needs_stamp: bool) -> None:
         """See ``RaftNode.read_later``."""
@@ -128,7 +156,7 @@ class SimCallers:
         """Bring on its way what is due."""
         if not self._cluster.chance(self._cluster.weather.late):
             self.node.move_writes()
-        if (question := self.node.follower_reads.next_question()) is not None:
+        if (question := self.node.questions.next_question()) is not None:
             self._cluster.send(self._server, question)
 
     def on_message(self, message: ReadIndexReply | Proposal | ProposalReply) -> None:
@@ -143,24 +171,23 @@ class SimCallers:
 
     def answer(self) -> None:
         """Tell those for whom it has ended."""
+        self.node.answer_reads()
         while self._calls:
             self._calls.popleft()()
 
-    def on_applied(self, entry: Entry, results: Sequence[Result]) -> None:
-        """The server has applied an entry. The result is its index, and what it came to."""
+    def on_applied(self, entry: Entry, result: object) -> None:
+        """The server has applied an entry. The result of a command is its index, and what it came to."""
         writes = self.node.writes
         waiting_bytes = writes.waiting_bytes
-        self.node.applied([entry], [(entry.index, results)])
+        self.node.applied([entry], [result])
+        if isinstance(result, Outcome):
+            self._cluster.counts[f"parts: {result.name}"] += 1
         self._cluster.counts["writes for the next leader"] += writes.waiting_bytes > waiting_bytes
 
     def tick(self) -> None:
         """Time has passed."""
         self.node.room = Room.NONE if self._cluster.now < self.full_until else Room.PLENTY
         self.node.tick(NODE_TICKS, self._cluster.now)
-
-
-def _stamp(now_ms: int) -> bytes:
-    return encode_payload(now_ms, purge_request(()))
 
 
 def _room_trouble(room: Room) -> str:

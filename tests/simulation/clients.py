@@ -507,6 +507,7 @@ class Clients:
             done = cluster.ledger.commands.get(revision, [])
             if place is not None:
                 entry = cluster.invariants.committed[place[0] - 1]
+                entry = cluster.ledger.joined.get(entry.index, entry)
                 done = [decode_payload(entry.data)[1][place[1]][1]]
             argv = wanted.argv[5:] if wanted.is_once else wanted.argv
             if argv not in [command[: len(argv)] for command in done]:

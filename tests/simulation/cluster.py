@@ -31,10 +31,11 @@ import logging
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
+from functools import partial
 from itertools import chain, islice
 
 from kvstore.data.changes import Slice
-from kvstore.state.payload import decode_payload
+from kvstore.state.payload import decode_payload, restamped
 from kvstore.state.store import Flush, Result
 from kvstore.version import PROGRAM, USERS_LEVEL
 from raft.audit import StateAudit
@@ -60,10 +61,9 @@ from raft.messages import (
 )
 from raft.reads import Lease
 from raft.ready import EntriesOnDisk, RaftConfig, Ready, Role, SnapshotDue
-from raft.waiting import Pending
-from tests.raft.support.raft_servers import SimDisk, SimState, membership
+from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
 from tests.simulation.audit import Audits
-from tests.simulation.callers import SimCallers
+from tests.simulation.callers import NODE_TICKS, SimCallers
 from tests.simulation.clients import Clients
 from tests.simulation.clocks import Clocks, SimClock, WallClock
 from tests.simulation.faults import Faults
@@ -111,6 +111,9 @@ def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
         vote_ticks=6,
         append_bytes_max=rng.choice((1, 150, 1000)),  # 1: each entry is a message of its own
         uncommitted_bytes_max=rng.choice((400, 100_000)),
+        long_bytes=rng.choice((45, 80, 80)),  # 45: most commands are long
+        part_bytes=rng.choice((25, 60)),
+        stalled_ticks_max=NODE_TICKS * rng.choice((5, 60)),
         learner_ticks_max=rng.choice((40, 6000)),
         catch_up_ticks_max=rng.choice((100, 60_000)),
     )
@@ -166,6 +169,8 @@ class SimServer(Watched):
         self.follows = (core.role, core.term, core.leader_id)
         self.led_term = 0  # the last term of which it has heard a leader
         self.desk = Desk()
+        self.readers = Readers(core)
+        self.peers = self
         self.up = True
         self.asleep_until = 0.0  # as after SIGSTOP
         # The log writer: it has a Ready from ``ready`` until ``advance``.
@@ -197,7 +202,7 @@ class SimServer(Watched):
 
     # ---- As kvstore/state/upkeep.py sees a node ----
 
-    def other_programs(self) -> Sequence[Program]:
+    def programs(self) -> Sequence[Program]:
         """The programs of the other members; the first version for one that has not said."""
         others = (m.member_id for m in self.core.membership.members if m.member_id != self.name)
         return [
@@ -209,7 +214,7 @@ class SimServer(Watched):
         """Nobody: only members get places for the ids of clients, and clients here have none."""
         return Membership(())
 
-    def unproved_members(self) -> Sequence[str]:
+    def unproved(self) -> Sequence[str]:
         """All have the same secret."""
         return ()
 
@@ -336,7 +341,7 @@ class SimCluster(World):
 
     @staticmethod
     def _link_up(server: SimServer, other: MemberId) -> None:
-        server.core.followers.link_up(other)
+        server.core.leadership.link_up(other)
         if other == server.core.leader_id:
             server.callers.node.forwarding.ask()
 
@@ -360,6 +365,7 @@ class SimCluster(World):
     def _tick(self, server: SimServer) -> None:
         # A follower whose own disk is slow has no reason to doubt its leader.
         if server.core.role is Role.LEADER or not server.core.is_writing:
+            server.ticks += 1
             server.core.tick()
         self._watch_disk(server)
         self.clocks.tell_time(server)
@@ -396,7 +402,7 @@ class SimCluster(World):
         if core.leader_id is not None and core.term != server.led_term:
             server.led_term = core.term
             server.lease.begin()
-        server.lease.follow(core.followers)
+        server.lease.follow(core.leadership)
         follows = core.role, core.term, core.leader_id
         if follows != server.follows:
             led = server.follows[0] is Role.LEADER
@@ -417,11 +423,8 @@ class SimCluster(World):
         self._push(server)
         if not self.chance(self.weather.late):
             self._apply(server)
-        for index, tokens in core.reads.take():
+        for index, tokens in server.readers.take():
             for token in tokens:
-                if isinstance(token, Pending):
-                    server.callers.node.confirmed(index, [token])
-                    continue
                 assert isinstance(token, int)
                 self.say(f"{server.name} allows read {token} at {index}")
                 self.service.on_read_given(server, token, index)
@@ -492,21 +495,21 @@ class SimCluster(World):
 
     def _push(self, server: SimServer) -> None:
         core = server.core
-        peers = list(core.followers.progress)
+        peers = list(core.leadership.progress)
         if self.chance(self.habits.looks / 10):  # there are links to servers that are no followers
-            peers += [name for name in self.servers if name not in core.followers.progress]
+            peers += [name for name in self.servers if name not in core.leadership.progress]
         for peer in peers:
             if self.chance(self.weather.late):
                 continue
             # A link looks for entries by itself, or the core is asked what is due.
             told = self.chance(self.habits.looks) or self.chance(self.habits.commits_told)
             while peer not in server.reading:
-                append = core.followers.append_for(peer, tells_commit=told)
+                append = core.leadership.append_for(peer, tells_commit=told)
                 if append is None:
                     break
                 if isinstance(append, SnapshotDue):
                     self.say(f"{server.name} has no entry {append.needed_index} for {peer}")
-                    server.core.followers.snapshot_started(peer)
+                    server.core.leadership.snapshot_started(peer)
                     self.later(self._sync_ticks(), server, self._open_state, peer, core.term)
                 elif isinstance(append, EntriesOnDisk):
                     self.counts["entries on disk"] += 1
@@ -523,7 +526,7 @@ class SimCluster(World):
 
     def _send_read(self, server: SimServer, peer: MemberId, entries: list[Entry]) -> None:
         server.reading.discard(peer)
-        append = server.core.followers.append_with(peer, entries)
+        append = server.core.leadership.append_with(peer, entries)
         if append is None:
             self.counts["read in vain"] += 1
         else:
@@ -543,9 +546,8 @@ class SimCluster(World):
             if not server.begun:
                 self.invariants.before_apply(server, entry)
             try:
-                if entry.kind is not EntryKind.COMMAND:
-                    server.store.skip(entry.index)
-                elif not self._do_commands(server, entry):
+                apply = partial(self._apply_entry, server, entry)
+                if not (applied := server.store.parts.apply([entry], apply, restamped)):
                     break
             except NewerProgramNeededError as error:
                 self.invariants.require(not server.results, f"half of {entry.index} was applied")
@@ -555,13 +557,24 @@ class SimCluster(World):
             results = server.results
             self.invariants.after_apply(server, entry)
             self.service.on_applied(server, entry, results)
-            server.callers.on_applied(entry, results)
+            server.callers.on_applied(entry, *applied)
         server.core.applied_to(server.applied_index)
         self._follow_time(server)
         if entries and not server.applying and server.applied_index < server.core.log.commit_index:
             server.applying = True
             ticks = self.rng.uniform(0, LONG_ENTRY_TICKS) if server.begun else APPLY_TICKS
             self.later(ticks, server, self._apply_on)
+
+    def _apply_entry(self, server: SimServer, logged: Entry, seen: Sequence[Entry]) -> list[object]:
+        """As ``StateMachine.apply``, for one entry. It is a command in the place of an end."""
+        (entry,) = seen
+        if entry is not logged:
+            self.ledger.on_joined(logged, entry)
+        if entry.kind is not EntryKind.COMMAND:
+            server.store.skip(entry.index)
+        elif not self._do_commands(server, entry):
+            return []
+        return [(entry.index, server.results)]
 
     def _do_commands(self, server: SimServer, entry: Entry) -> bool:
         """Do the commands of an entry, or go on with them; False if some are left for later."""
@@ -686,7 +699,7 @@ class SimCluster(World):
 
     def send_needless_state(self, server: SimServer, peer: MemberId) -> None:
         """Send a state to a follower that does not need it: a state may come at any time."""
-        idle = peer in server.core.followers.progress and peer not in server.sending
+        idle = peer in server.core.leadership.progress and peer not in server.sending
         if idle and server.disk.state.snapshot.index > 0:
             self._act(server, self._open_state, peer, server.core.term)
 
@@ -726,7 +739,7 @@ class SimCluster(World):
     def _end_sending(self, server: SimServer, peer: MemberId, index: int | None) -> None:
         del server.sending[peer]
         self.counts["snapshots given up"] += index is None
-        server.core.followers.snapshot_ended(peer, index)
+        server.core.leadership.snapshot_ended(peer, index)
         self.after(server)
 
     def _on_snapshot_reply(self, server: SimServer, reply: SnapshotReply) -> None:

@@ -184,10 +184,10 @@ class Faults:
         except RaftError:
             cluster.counts["transfers refused"] += 1
             return
-        cluster.say(f"{leader.name} hands over to {leader.core.transfer_target}")
+        cluster.say(f"{leader.name} hands over to {leader.core.leadership.heir}")
         cluster.counts["transfers"] += 1
         cluster.counts["transfers to the dead"] += (
-            leader.core.transfer_target not in cluster.servers
+            leader.core.leadership.heir not in cluster.servers
         )
         cluster.after(leader)
 

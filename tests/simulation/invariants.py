@@ -17,7 +17,7 @@ The safety of Raft (figure 3 of the paper), and what it rests on:
 Beside that:
 - A state holds what was committed up to its index, no more and no less (section 7 of the paper).
 - Changes of membership follow section 4 of the thesis, reads section 6.4.
-- Servers that have applied the same index have the same state hash.
+- Servers that have applied the same index have the same state hash, and the same parts of long commands.
 - Each write that changes something has the next revision. It is the same on all servers, it is the
   version of the keys that were written, and it never comes again, even in a restored cluster.
 
@@ -100,7 +100,7 @@ class Watched:
         self.revision = self.store.revision
         self.rows_before: dict[bytes, KeyRow | None] = {}
         self.vote = (core.term, core.voted_for)
-        self.voted_at_ticks = 0
+        self.ticks = self.voted_at_ticks = 0  # that the core has got
         self.has_evidence = False  # that a leader is dead, so that it need not wait for a timeout
         self.began = 0.0  # the time of its start
         self.leads_since = 0.0
@@ -176,6 +176,7 @@ class Invariants:
         # By the id of a transfer: the entries that have led to the state which is sent.
         self._sent: dict[int, tuple[Entry, ...]] = {}
         self._hashes: dict[int, int] = {}  # of the state after each entry
+        self._parts: dict[int, list[bytes]] = {}  # of long commands, in the same
         self._revisions: dict[Place, int] = {}  # of the state after each command
         # By revision: which cluster made it, and with which command. Lost clusters count too.
         self._life: int = 0 if before is None else before._life + 1
@@ -209,7 +210,7 @@ class Invariants:
         server.term, server.role = core.term, core.role
 
     def _follow_vote(self, server: Watched) -> None:
-        core, ticks = server.core, server.core.followers.now_ticks
+        core, ticks = server.core, server.ticks
         stands = core.role is Role.PRE_CANDIDATE and server.role is Role.FOLLOWER
         waited_ticks = ticks - server.voted_at_ticks
         config, asks_all = core.config, core._needs_all
@@ -228,7 +229,7 @@ class Invariants:
         core = server.core
         server.has_heard_leader |= core.leader_id not in (None, server.name)
         stands = core.role is Role.CANDIDATE and core.term > server.term
-        is_early = core.followers.now_ticks < core.config.election_ticks_min
+        is_early = server.ticks < core.config.election_ticks_min
         if not (stands and is_early) or server.has_heard_leader:
             return
         self._counts["stands at once after a start"] += 1
@@ -283,7 +284,7 @@ class Invariants:
             other = describe_entry(known[0])
             raise ViolationError(f"{server.name} has {describe_entry(entry)}, another {other}")
         led = server.core.role is Role.LEADER and server.core.term == entry.term
-        if led and entry.kind is EntryKind.COMMAND:
+        if led and entry.kind in (EntryKind.COMMAND, EntryKind.PART):
             self._cluster.ledger.on_proposed(entry.data)
         if entry.kind is EntryKind.MEMBERSHIP and led:
             commit = server.core.log.commit_index
@@ -314,12 +315,12 @@ class Invariants:
             server.leads_since = self._cluster.now
             self._counts["elections"] += 1
         before, server.match = server.match, {}
-        for member, progress in core.followers.progress.items():
+        for member, progress in core.leadership.progress.items():
             server.match[member] = progress.match_index
             held = progress.match_index >= before.get(member, 0)
             self.require(held, f"the match index of {member} went back")
             self.require(
-                progress.acked_round <= core.followers.round, "thesis 6.4: an answer from before"
+                progress.acked_round <= core.leadership.round, "thesis 6.4: an answer from before"
             )
 
     def _follow_commit(self, server: Watched) -> None:
@@ -498,6 +499,12 @@ class Invariants:
         server.applied.append(entry)
         server.results = []
         self._compare_hash(server, entry.index, server.store.state_hash)
+        self._compare_parts(server, entry.index, server.store)
+
+    def _compare_parts(self, server: Watched, index: int, store: KeyValueStore) -> None:
+        parts = sorted(store.parts.saved())
+        is_same = self._parts.setdefault(index, parts) == parts
+        self.require(is_same, f"{server.name} has other parts of long commands at {index}")
 
     def _compare_hash(self, server: Watched, index: int, state_hash: int) -> None:
         known = self._hashes.setdefault(index, state_hash)
@@ -527,6 +534,8 @@ class Invariants:
         store = rows_of(state).load(state.snapshot.index)
         self._compare_hash(server, state.snapshot.index, rows_of(state).state_hash)
         self._compare_hash(server, state.snapshot.index, store.recompute_state_hash())
+        self._compare_parts(server, state.snapshot.index, store)
+        self._counts["states saved halfway through a long command"] += bool(store.parts.progress())
 
     def on_open(self, snapshot_id: int, state: SimState) -> None:
         """A transfer of this state begins."""

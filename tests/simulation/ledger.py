@@ -20,7 +20,7 @@ from kvstore.errors import (
     SerialReusedError,
 )
 from kvstore.protocol.replies import RepeatedReply, Reply
-from kvstore.state.payload import decode_payload
+from kvstore.state.payload import decode_payload, restamped
 from raft.entries import Entry
 from raft.ready import Role
 from tests.simulation.world import TICK_MS
@@ -62,6 +62,8 @@ class Ledger:
         # When each write was proposed, in true time, and how much cluster time had been lost by
         # then.
         self._proposed: dict[bytes, tuple[float, float]] = {}
+        self._written: set[bytes] = set()  # by callers, without their stamps
+        self.joined: dict[int, Entry] = {}  # the long commands, by index
         self._next_place = applied_index + 1, 0  # of the server that is furthest
         self._log_ms = rows.last_stamp_ms  # the latest stamp in the log
         self._lifetimes: dict[bytes, list[Lifetime]] = {}  # of each key, in the log's order
@@ -69,6 +71,19 @@ class Ledger:
     def on_proposed(self, payload: bytes) -> None:
         """A leader has appended this command."""
         self._proposed[payload] = self._cluster.now, self._cluster.clocks.lost_ms
+
+    def on_written(self, payloads: Sequence[bytes]) -> None:
+        """A caller wants these in the log. They may travel in parts."""
+        self._written.update(restamped(payload, 0) for payload in payloads)
+
+    def on_joined(self, end: Entry, joined: Entry) -> None:
+        """A server has made a command of the parts before this end."""
+        require, counts = self._cluster.invariants.require, self._cluster.counts
+        counts["long commands joined"] += end.index not in self.joined
+        require(self.joined.setdefault(end.index, joined) == joined, f"{end.index} is two commands")
+        require(restamped(joined.data, 0) in self._written, f"nobody wrote {joined}")
+        if end.data in self._proposed:
+            self._proposed[joined.data] = self._proposed[end.data]
 
     def on_command(self, server: SimServer, entry: Entry, argv: Argv, reply: Reply) -> None:
         """A server has done the next command of an entry. Only the first one to do so counts."""

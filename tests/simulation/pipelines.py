@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer
 
 RUN_MAX = 3  # writes at a time
+LONG_DIGITS = 40, 120  # of a long write's number, with zeros before it
 
 
 class Pipeline:
@@ -52,7 +53,7 @@ class Pipeline:
             return
         first, self._last = self._last + 1, self._last + cluster.rng.randint(1, RUN_MAX)
         run = range(first, self._last + 1)
-        commands = [b"SET p%d %d" % (self._connection, number) for number in run]
+        commands = [b"SET p%d %0*d" % (self._connection, self._digits(), n) for n in run]
         self.waits = True
         connection = self._connection
 
@@ -75,6 +76,11 @@ class Pipeline:
             self._pipelines.on_answer(connection, run, error)
             self.think()
         cluster.after(server)
+
+    def _digits(self) -> int:
+        cluster = self._cluster
+        is_long = cluster.chance(cluster.habits.writes_long)
+        return cluster.rng.randint(*LONG_DIGITS) if is_long else 1
 
     def on_end(self, server: SimServer) -> None:
         """This server is gone, and with it the connections of its clients."""

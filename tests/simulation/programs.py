@@ -61,7 +61,7 @@ def program_of(level: int) -> SimProgram:
     """The program of this level."""
     if level == PROGRAM.level:
         return SimProgram(PROGRAM, *(sys.modules[name] for name in _MODULES[1:]))
-    program = NEXT if level == NEXT.level else FIRST_PROGRAM._replace(level=level)
+    program = NEXT if level == NEXT.level else FIRST_PROGRAM._replace(level=level, protocol=level)
     copies = {name: ModuleType(name) for name in _MODULES}
     originals = {name: sys.modules[name] for name in _MODULES}
     sys.modules.update(copies)

@@ -153,7 +153,7 @@ class Service:
             self._read_at(server, request, server.core.log.commit_index)
             return
         token = next(self._cluster.numbers)
-        server.core.read_index(token)
+        server.readers.add(token)
         self._cluster.invariants.on_read_asked(token)
         server.desk.reads[token] = request
 
@@ -370,7 +370,7 @@ class Service:
         most = (len(core.membership.voters) - 1) // 2
         self._cluster.invariants.require(
             0 <= core.failures_tolerated <= max(0, most)
-            and (core.role is not Role.LEADER or core.followers.room(core.room) is Room.PLENTY),
+            and (core.role is not Role.LEADER or core.leadership.room(core.room) is Room.PLENTY),
             f"{server.name} tolerates {core.failures_tolerated} of {most}, or says a disk is full",
         )
         if core.role is not Role.LEADER:

@@ -14,13 +14,16 @@ import argparse
 import sys
 from collections import Counter
 from collections.abc import Callable
+from unittest.mock import patch
 
+from raft import parts
 from tests.simulation.history import STEPS, History
 from tests.simulation.invariants import InvalidRunError, ViolationError
 from tests.support.states import small_blocks
 
 # One client's answer in this many steps is the least that a history must have; usual are five.
 STEPS_PER_ANSWER_MAX = 400
+BEGUN_BYTES_MAX = 600  # for a few of the long writes here
 
 LEGEND = """\
 what printed lines mean, where they don't say it:
@@ -38,6 +41,8 @@ what printed lines mean, where they don't say it:
       b hands the leader a write of its own client, the second time that it hands any over in term 3
   8.3=mark 2 of 5a43
       what follows are those writes; 5a43 is b since its last start
+  9.3=part at 40 of 7be1
+      of a long write, from its byte 40 on. Its "end" does a command, a "drop" gives it up
   a allows read 91 at 7
       a may answer this read once it has applied entry 7
   cut: ring a b c, for 31.0
@@ -61,7 +66,7 @@ def run(
     history = History(seed, trace)
     replay = f"replay: python -m tests.simulation --seed {seed} --steps {steps}"
     try:
-        with small_blocks():
+        with small_blocks(), patch.object(parts, "BEGUN_BYTES_MAX", BEGUN_BYTES_MAX):
             happened = history.run(steps)
     except Exception as error:  # whatever a node would die of
         raise ViolationError(

@@ -85,6 +85,8 @@ class Habits(NamedTuple):
     counts_by_reading: float  # a client reads a counter, and does not increment it
     reads_anywhere: float  # a client lets any server answer its read
     writes_anywhere: float  # a client without a session lets any server do its write
+    writes_long: float  # a write in a pipeline is several times as long as the others
+    keeps_place: float  # a long write lets no others pass
 
 
 def habits(rng: random.Random) -> Habits:
@@ -102,6 +104,8 @@ def habits(rng: random.Random) -> Habits:
         counts_by_reading=rng.choice((0.1, 0.3, 0.6)),
         reads_anywhere=rng.choice((0, 0.3, 0.8)),
         writes_anywhere=rng.choice((0, 0.5, 1)),
+        writes_long=rng.choice((0.05, 0.2, 0.5)),
+        keeps_place=rng.choice((0, 0.1, 0.5)),
     )
 
 

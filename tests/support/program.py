@@ -18,7 +18,10 @@ def sources(root: Path = ROOT) -> Iterator[Path]:
     """The programs and the modules of the packages."""
     yield from sorted(root.glob("*.py"))
     for package in PACKAGES:
-        yield from sorted((root / package).rglob("*.py"))
+        # `pip install` leaves copies in a folder "build".
+        yield from sorted(
+            p for p in (root / package).rglob("*.py") if root / package / "build" not in p.parents
+        )
 
 
 def run_program(argv: Sequence[object], cwd: Path, environ: Mapping[str, str]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ class StoredRows(NamedTuple):
     sessions: Mapping[int, SessionRow] = MappingProxyType({})
     agreement: Agreement = LEVEL_1
     revision: int = 0
+    parts: Sequence[bytes] = ()
 
     def with_slices(self, flush: Flush, slices: Iterable[Slice]) -> StoredRows:
         """These rows after this flush."""
@@ -29,7 +30,9 @@ class StoredRows(NamedTuple):
         for part in slices:
             write_slice(part, keys if part.table == Table.KEY else sessions)
         agreed = flush.agreement, flush.revision
-        return StoredRows(flush.last_stamp_ms, flush.state_hash, keys, sessions, *agreed)
+        return StoredRows(
+            flush.last_stamp_ms, flush.state_hash, keys, sessions, *agreed, flush.parts
+        )
 
     def load(
         self, applied_index: int, program: type[KeyValueStore] = KeyValueStore
@@ -42,23 +45,24 @@ class StoredRows(NamedTuple):
             self.sessions.values(),
             agreement=self.agreement,
             revision=self.revision,
+            parts=self.parts,
         )
 
     def encode(self) -> bytes:
         """As the bytes that travel."""
         keys, sessions = dict(self.keys), [*self.sessions.values()]
-        agreed = tuple(self.agreement), self.revision
-        return repr((self.last_stamp_ms, self.state_hash, keys, sessions, *agreed)).encode()
+        rest = tuple(self.agreement), self.revision, [*self.parts]
+        return repr((self.last_stamp_ms, self.state_hash, keys, sessions, *rest)).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> StoredRows:
         """The inverse of ``encode``."""
-        (last_stamp_ms, state_hash, keys, sessions, agreement, revision) = ast.literal_eval(
+        (last_stamp_ms, state_hash, keys, sessions, agreement, revision, parts) = ast.literal_eval(
             data.decode()
         )
         by_id = {row[0]: row for row in sessions}
         agreed = Agreement(*agreement), revision
-        return cls(last_stamp_ms, state_hash, keys, by_id, *agreed)
+        return cls(last_stamp_ms, state_hash, keys, by_id, *agreed, parts)
 
 
 def rows_of(state: SimState) -> StoredRows:

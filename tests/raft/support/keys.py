@@ -90,6 +90,10 @@ class KeysMachine(StateFile):
     def hash_at(self, index: int) -> int | None:
         return self._hashes.get(index)
 
+    @property
+    def refused_when_short(self) -> str:
+        return "all but deletions"
+
     def stamp(self, now_ms: int) -> bytes:
         return command("SET", TIME_KEY, str(now_ms))
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby
+from operator import attrgetter
 from typing import NamedTuple, cast
 
 from raft.core import RaftCore
 from raft.disk_log import ReplicationLog
-from raft.entries import Entry, EntryKind, HardState
+from raft.entries import Entry, EntryKind, HardState, Part
 from raft.founding import fit_log
 from raft.log import WINDOW_BYTES_MAX, RaftLog, entry_bytes
 from raft.membership import Member, MemberId, Membership, Snapshot
@@ -32,7 +34,9 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from raft.reads import Reads
 from raft.ready import RaftConfig, Role
+from raft.waiting import Pending
 
 CONFIG = RaftConfig(heartbeat_ticks=3, election_ticks_min=10, election_ticks_max=20)
 
@@ -296,7 +300,7 @@ def append(
 def appends(core: RaftCore, to: MemberId) -> list[AppendEntries]:
     """All messages that the leader has for this follower now."""
     found: list[AppendEntries] = []
-    while (message := core.followers.append_for(to)) is not None:
+    while (message := core.leadership.append_for(to)) is not None:
         assert isinstance(message, AppendEntries), message
         found.append(message)
     return found
@@ -331,7 +335,7 @@ def acknowledge(core: RaftCore, *followers: str, index: int | None = None) -> No
         match_index = core.log.last_index if index is None else index
         core.step(
             AppendReply(
-                follower, core.member_id, core.term, True, match_index, core.followers.round
+                follower, core.member_id, core.term, True, match_index, core.leadership.round
             )
         )
 
@@ -347,6 +351,37 @@ def lead(core: RaftCore | None = None) -> RaftCore:
         appends(core, other)
     assert core.log.commit_index == core.log.last_index
     return core
+
+
+class Readers:
+    """Reads at a leader, begun as its callers do. Its state machine applies at once what is committed."""
+
+    def __init__(self, core: RaftCore) -> None:
+        self._core = core
+        self._leadership = core.leadership
+        self._reads = Reads()
+        self._tokens: dict[Pending, object] = {}
+
+    def add(self, token: object) -> None:
+        """A read arrives. Raises NotLeaderError or NoLeaderError."""
+        self._follow()
+        reader = Pending(self._core.term, 0.0, lambda _: None)
+        reader.last = self._core.read_index()
+        reader.ticket = self._leadership.round_for_read()
+        self._reads.add(reader)
+        self._tokens[reader] = token
+
+    def take(self) -> list[tuple[int, list[object]]]:
+        """The reads that may go on by now, behind their read indexes."""
+        self._follow()
+        due = self._reads.take_due(self._leadership.confirmed_round, self._core.log.commit_index)
+        by_index = groupby(due, key=attrgetter("last"))
+        return [(index, [*map(self._tokens.pop, readers)]) for index, readers in by_index]
+
+    def _follow(self) -> None:
+        """Reads end with their leadership."""
+        if self._leadership is not self._core.leadership:
+            self._leadership, self._reads, self._tokens = self._core.leadership, Reads(), {}
 
 
 def terms(core: RaftCore) -> list[int]:
@@ -365,6 +400,8 @@ def describe_entry(entry: Entry, describe_command: Callable[[bytes], str] = as_t
         carried = describe_command(entry.data)
     elif entry.kind is EntryKind.NOOP:
         carried = "no-op"
+    elif entry.kind is EntryKind.PART:
+        carried = _describe_part(entry.data)
     elif entry.kind is EntryKind.MARK:
         carried = f"mark {int.from_bytes(entry.data[8:], 'big')} of {entry.data[:2].hex()}"
     else:
@@ -421,10 +458,18 @@ def _describe_other(message: Message, describe_command: Callable[[bytes], str]) 
         case Proposal(number=0):
             return f"asks how many proposals were taken before stream {message.stream}"
         case Proposal():
-            carried = " ".join(map(describe_command, message.commands))
+            carried = " ".join(
+                _describe_part(each) if isinstance(each, Part) else describe_command(each)
+                for each in message.commands
+            )
             return f"proposes {message.number} in stream {message.stream}: {carried}"
         case ProposalReply():
             why = f", and no more now: {message.refusal.name}" if message.refusal else ""
             return f"has taken {message.taken} proposals by stream {message.stream}{why}"
         case _:  # of large values
             return type(message).__name__
+
+
+def _describe_part(data: bytes) -> str:
+    what, offset = ("part", "end", "drop")[data[0]], int.from_bytes(data[9:13], "big")
+    return f"{what} at {offset} of {data[1:3].hex()}"

@@ -56,7 +56,7 @@ class Valve:
         self._network = network
         self.on_connected = handler.on_connected
         self.on_disconnected = handler.on_disconnected
-        self.on_part = handler.on_part
+        self.on_bytes = handler.on_bytes
 
     @property
     def identity(self) -> Identity:
@@ -143,7 +143,7 @@ class BaseServer(ABC):
 
     @property
     def driver(self) -> Driver:
-        return self.node._driver
+        return self.node.driver
 
     @property
     def inbox(self) -> Inbox:

@@ -1,4 +1,7 @@
-"""What the leader knows of its followers (paper 5.3).
+"""One leadership: all that a server knows only while it leads (paper 5.3).
+
+The core makes a new ``Leadership`` when it wins an election, and drops it when it steps down. So
+nothing of one leadership can show in the next.
 
 For each follower the leader keeps a ``Progress``: up to where the two logs are known to be equal
 (matchIndex in the paper), and which entry to send next (nextIndex). A follower is in one of three
@@ -30,10 +33,10 @@ from enum import Enum
 from operator import attrgetter
 
 from raft.entries import Entry
-from raft.log import RaftLog
+from raft.log import RaftLog, entry_bytes
 from raft.membership import Member, MemberId, Membership
 from raft.messages import AppendEntries, AppendReply, ImpossibleMessageError, Room
-from raft.ready import EntriesOnDisk, PayloadDue, RaftConfig, SnapshotDue
+from raft.ready import EntriesOnDisk, RaftConfig, SnapshotDue
 
 # Appends with entries that may wait for their answer at one follower. While one waits, entries
 # gather for the next. With sixteen, most messages carried a single entry under load.
@@ -68,8 +71,6 @@ class Progress:
         self.probe_sent = False
         # SNAPSHOT: the driver has not begun to send a state yet.
         self.snapshot_due = False
-        # The next entry is large, and its data is on its way. No entry may pass it.
-        self.awaits_payload = False
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
         # The newest round when match_index last grew. A follower that refuses a later append,
@@ -94,7 +95,7 @@ class Progress:
 
     def may_send_entries(self, last_index: int) -> bool:
         """Whether an append with entries may go out now, if our log ends at ``last_index``."""
-        if self.next_index > last_index or self.awaits_payload:
+        if self.next_index > last_index:
             return False
         if self.state is ProgressState.REPLICATE:
             return len(self._inflight) < INFLIGHT_MESSAGES_MAX
@@ -142,7 +143,6 @@ class Progress:
         self.next_index = max(next_index, self.match_index + 1)
         self.probe_sent = False
         self.snapshot_due = False
-        self.awaits_payload = False
         self.sent_commit = min(self.sent_commit, self.match_index)
         self._inflight.clear()
 
@@ -158,52 +158,66 @@ class Progress:
         self.snapshot_due = True
 
 
-# ---- All followers -----------------------------------------------------------------------------
+# ---- The leadership ----------------------------------------------------------------------------
 
 
-class Followers:
-    """Every server that gets this leader's log. There are none while this server does not lead.
+class Leadership:
+    """The leader's part in one term. A server that does not lead has an empty one, of term 0.
 
-    These are the other members, and for a while servers that are not (yet, or any more) members.
+    Its followers are the other members, and for a while servers that are not (yet, or any more) members.
     """
 
     def __init__(
-        self, member_id: MemberId, config: RaftConfig, log: RaftLog, notices: list[str]
+        self,
+        member_id: MemberId,
+        config: RaftConfig,
+        log: RaftLog,
+        notices: list[str],
+        term: int = 0,
     ) -> None:
         """``notices`` collects what an operator should know."""
         self._member_id = member_id  # of this server
         self.config = config
         self.log = log
         self.notices = notices
-        self.term = 0  # of this leadership; 0: this server does not lead
+        self.term = term
+        self.first_index = log.last_index + 1  # of the first entry of this term
         self.membership = Membership()
         self.progress: dict[MemberId, Progress] = {}
         self._voters: list[Progress] = []  # of the other voters
         self._has_vote = False  # this leader
-        self.now_ticks = 0  # since this server was started
-        self.round = 0  # the newest that has begun in this leadership
+        self.now_ticks = 0  # since this leadership began
+        self.round = 0  # the newest that has begun
         # When the last round for all began, and the newest round at the last tick.
         self._round_began_ticks = 0
         self._round_at_tick = 0
-        # Followers that take the data of large entries ahead of the entries. The driver knows.
-        self.take_payloads: set[MemberId] = set()
+        # The newest round that has begun for reads, and the newest that a read waits for.
+        self._read_round = self._wanted_round = 0
         # Followers that are no members: until when they get the log, and their match_index when
         # that was decided.
         self._outsiders: dict[MemberId, tuple[int, int]] = {}
+        self._uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) by proposal
+        self._uncommitted_bytes = 0
+        self.heir: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
+        self.heir_since_ticks = 0
 
-    def lead(self, term: int, membership: Membership) -> None:
-        """This server leads from now on."""
-        self.clear()
-        self.term = term
-        self._round_began_ticks = self.now_ticks
-        self.follow(membership)
+    # ---- What waits for a majority ----
 
-    def clear(self) -> None:
-        """The leadership is over."""
-        self.term = self.round = self._round_at_tick = 0
-        self.progress.clear()
-        self._voters.clear()
-        self._outsiders.clear()
+    def appended(self, entries: Sequence[Entry]) -> None:
+        """This leader has added these to its log."""
+        size_bytes = sum(map(entry_bytes, entries))
+        self._uncommitted.append((entries[-1].index, size_bytes))
+        self._uncommitted_bytes += size_bytes
+
+    def committed(self, index: int) -> None:
+        """The entries up to here wait no longer."""
+        while self._uncommitted and self._uncommitted[0][0] <= index:
+            self._uncommitted_bytes -= self._uncommitted.popleft()[1]
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so much waits for a majority that this leader takes no more."""
+        return self._uncommitted_bytes >= self.config.uncommitted_bytes_max
 
     # ---- Who is a follower ----
 
@@ -219,6 +233,7 @@ class Followers:
         for member_id in self.progress:
             if membership.get(member_id) is None and member_id not in self._outsiders:
                 self._tell_longer(member_id)
+        self._start_read_round()  # the servers that have not answered may no longer be needed
 
     def _add(self, member_id: MemberId) -> None:
         if member_id not in self.progress:
@@ -259,9 +274,22 @@ class Followers:
         self._round_began_ticks = self.now_ticks
         self._ask_all()
 
-    def start_read_round(self) -> None:
-        """Begin a round only for as many voters as a majority needs: those that answered last."""
-        self.round += 1
+    def round_for_read(self) -> int:
+        """The round that a read which arrives now has to wait for. It begins now, or soon."""
+        # The round has to begin after the read arrived. An answer to an earlier heartbeat would
+        # prove that this server led then, and a newer leader may have answered writes since.
+        self._wanted_round = self.round + 1
+        self._start_read_round()
+        return self._wanted_round
+
+    def _start_read_round(self) -> None:
+        """Begin a round if reads wait for one, and a majority has answered their last.
+
+        It is only for as many voters as a majority needs: those that answered last.
+        """
+        if self._wanted_round <= self.round or self.confirmed_round < self._read_round:
+            return
+        self._read_round = self.round = self.round + 1
         voters = sorted(self._voters, key=attrgetter("acked_round"), reverse=True)
         for progress in voters[: self.membership.quorum - self._has_vote]:
             progress.due_round = self.round
@@ -272,6 +300,9 @@ class Followers:
 
     def tick(self) -> None:
         """One tick has passed: see whether a round for all is due."""
+        self.now_ticks += 1
+        if self.now_ticks - self.heir_since_ticks >= self.config.election_ticks_min:
+            self.heir = None  # it does not take over: go on (thesis 3.10)
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
             self.start_round()
         elif self.confirmed_round < self._round_at_tick:
@@ -280,7 +311,7 @@ class Followers:
 
     def append_for(
         self, member_id: MemberId, *, tells_commit: bool = True
-    ) -> AppendEntries | EntriesOnDisk | PayloadDue | SnapshotDue | None:
+    ) -> AppendEntries | EntriesOnDisk | SnapshotDue | None:
         """The next message for this follower, with all that has gathered for it.
 
         Or what the driver has to do first; None: there is nothing to send.
@@ -295,8 +326,6 @@ class Followers:
             entries = self.log.entries(progress.next_index, self.config.append_bytes_max)
             if entries is None:
                 return EntriesOnDisk(progress.next_index, self.log.stable_index)
-            if self.needs_payload(member_id, entries[0]):
-                return PayloadDue(entries[0])
             return self._append(member_id, progress, entries)
         if progress.may_send_news(self.log.commit_index if tells_commit else 0):
             return self._append(member_id, progress, ())
@@ -304,14 +333,8 @@ class Followers:
             return SnapshotDue(progress.next_index)
         return None
 
-    def is_next(self, member_id: MemberId, entry: Entry) -> bool:
-        """Whether this follower's log goes on with this entry."""
-        progress = self.progress.get(member_id)
-        is_next = progress is not None and progress.next_index == entry.index
-        return is_next and self.log.matches(entry.index, entry.term)
-
     def append_with(self, member_id: MemberId, entries: Sequence[Entry]) -> AppendEntries | None:
-        """Like ``append_for``, with entries that the driver has read from disk or sent ahead.
+        """Like ``append_for``, with entries that the driver has read from disk.
 
         None if the follower needs others by now: the term is new, or it has answered meanwhile.
         """
@@ -365,17 +388,6 @@ class Followers:
         if progress.next_index < self.log.first_index:
             progress.need_snapshot()
 
-    # ---- Large entries (raft/pieces.py) ----
-
-    def needs_payload(self, member_id: MemberId, entry: Entry) -> bool:
-        """Whether this entry's data has to go ahead of it. Such an entry is alone in its append."""
-        return len(entry.data) > self.config.append_bytes_max and member_id in self.take_payloads
-
-    def await_payload(self, member_id: MemberId, *, is_due: bool) -> None:
-        """Hold entries back from this follower until its next one's data is there, or no longer."""
-        if progress := self.progress.get(member_id):
-            progress.awaits_payload = is_due
-
     # ---- Snapshots (paper section 7) ----
 
     def compacted(self) -> None:
@@ -425,6 +437,7 @@ class Followers:
         progress.heard_ticks = self.now_ticks
         progress.room = reply.room
         progress.acked_round = max(progress.acked_round, reply.round)
+        self._start_read_round()
         if reply.success:
             return progress.matched(reply.match_index, self.round)
         if reply.prev_index <= progress.match_index:
@@ -490,7 +503,7 @@ class Followers:
         ]
         return max(0, len(serving) - self.membership.quorum)
 
-    def heir(self, target: MemberId | None, unfit: Container[MemberId]) -> MemberId | None:
+    def able_heir(self, target: MemberId | None, unfit: Container[MemberId]) -> MemberId | None:
         """The voter to take over the leadership: ``target``, or (None) the most up-to-date one.
 
         None if it can't take over. Servers that are ``unfit`` would not stand for election.

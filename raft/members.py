@@ -1,0 +1,170 @@
+"""How a ``Replica`` lets nodes in and takes them out.
+
+Only the leader can. Another node asks it by a question (``raft/questions.py``), which needs the
+cluster's secret. The question is a JSON array: the cluster, the change, its argument. So is the
+answer: empty, or the name of an error and its text.
+
+A question is answered on its own thread, ``greet-peer``.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Final
+
+from raft.config import TICK_S
+from raft.errors import (
+    BusyError,
+    NoLeaderError,
+    NoSpaceError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    RaftError,
+)
+from raft.frames import FrameError, Hello
+from raft.json_input import parse_json
+from raft.membership import Member, Membership
+from raft.node import RaftNode
+from raft.questions import ask
+from raft.trust import Trust
+from raft.version import PARTS_PROTOCOL, PROTOCOL, VERSION
+
+UNKNOWN_ID: Final = "0" * 16  # of whoever listens at an address
+_ERRORS: Final = {
+    kind.__name__: kind for kind in (BusyError, NoSpaceError, OutcomeUnknownError, ValueError)
+}
+
+
+def parse_address(address: str) -> tuple[str, int]:
+    """The host and the port. Raises ValueError."""
+    host, _, port = address.rpartition(":")
+    if not (host and port.isascii() and port.isdigit() and 0 < int(port) < 65536):
+        raise ValueError(f"{address!r} is no address: write host:port, such as 10.0.0.1:7001")
+    return host.strip("[]"), int(port)
+
+
+class Members:
+    """Changes the members, at any node."""
+
+    def __init__(self, node: RaftNode, trust: Trust) -> None:
+        self._node = node
+        self._trust = trust
+        self._changes = {"add": self._add, "remove": self._remove}
+        # As long as a write may wait.
+        self._patience_s = 2 * node.config.election_timeout_max_s
+
+    def change(self, what: str, argument: str) -> None:
+        """Have the leader "add" an address, or "remove" a name. Raises RaftError or ValueError."""
+        node = self._node
+        node.wait_for_leader(self._patience_s)
+        try:
+            self._changes[what](argument)
+        except NotLeaderError as error:
+            if node.driver.links.program_of(error.leader.member_id).protocol < PARTS_PROTOCOL:
+                raise
+            self._ask(error.leader, json.dumps([node.identity.cluster_id, what, argument]))
+
+    def _ask(self, leader: Member, question: str) -> None:
+        node = self._node
+        try:
+            answer = ask(
+                *(node.identity, node.boot_id, node.config.program),
+                *((leader.host, leader.peer_port), question, self._trust),
+                timeout_s=4 * self._patience_s,
+            )
+            failure = parse_json(answer)
+        except ConnectionRefusedError as error:
+            raise NoLeaderError(f"the leader {leader.node_id} has ended; try again") from error
+        except (OSError, FrameError, ValueError) as error:
+            text = f"the leader {leader.node_id} did not answer ({error}); it is safe to ask again"
+            raise OutcomeUnknownError(text) from error
+        if failure:
+            name, text = failure
+            raise _ERRORS.get(name, NoLeaderError)(text)
+
+    def answer(self, question: bytes) -> bytes:
+        """Do what another node asks for."""
+        try:
+            match parse_json(question):
+                case [self._node.identity.cluster_id, "add" | "remove" as what, str(argument)]:
+                    self._changes[what](argument)
+                case _:
+                    raise NoLeaderError("a node of another cluster is at the leader's address")
+        except (RaftError, ValueError) as error:
+            return json.dumps([type(error).__name__, str(error)]).encode()
+        return b"[]"
+
+    # ---- On the leader ----
+
+    def _settled(self) -> Membership:
+        """The members, as soon as they may change. A newcomer gets its vote by a change of its own."""
+        node, until_s = self._node, time.monotonic() + self._patience_s
+        while True:
+            node.wait_until_applied()
+            try:
+                return node.settled_membership()
+            except BusyError:
+                if time.monotonic() > until_s:
+                    raise
+                time.sleep(TICK_S)
+
+    def _replace(self, member_id: str, by: Member | None) -> None:
+        """Put a member in the place of this one, if there is such a one."""
+        while True:
+            members = self._settled()
+            if by is None:
+                objection = members.objection_to_leaving(member_id)
+                changed = members.without_member(member_id)
+            elif members.get(member_id) is not None:
+                return  # somebody else has just added it
+            else:
+                objection, changed = members.objection_to(by), members.with_member(by)
+            if objection:
+                raise ValueError(objection)
+            try:
+                return self._node.change_members(members, changed)
+            except BusyError:
+                if self._node.membership is members:
+                    raise
+
+    def _add(self, address: str) -> None:
+        node = self._node
+        host, port = parse_address(address)
+        members = self._settled().members
+        known = next((m for m in members if (m.host, m.peer_port) == (host, port)), None)
+        if known is not None and node.peers.is_alive(known.member_id):
+            return
+        hello = self._who_listens(Member(UNKNOWN_ID, address, host, port, port, voter=False))
+        if known is not None and known.member_id == hello.sender:
+            return
+        # The members may agree on this version's protocol at any moment.
+        if hello.program.protocol < PROTOCOL:
+            raise ValueError(f"the node at {address} is too old: start it with version {VERSION}")
+        if (moved := node.membership.get(hello.sender)) is not None:
+            raise ValueError(
+                f"the node at {address} is a member already, at {moved.host}:{moved.peer_port}: "
+                "start it there, or with an empty directory"
+            )
+        if known is not None:
+            self._replace(known.member_id, None)
+        newcomer = Member(hello.sender, hello.node_id, host, port, port, voter=False)
+        self._replace(newcomer.member_id, newcomer)
+
+    def _who_listens(self, there: Member) -> Hello:
+        try:
+            answer = self._node.peers.who_listens(there)
+        except ConnectionRefusedError as error:
+            raise BusyError(f"no node answers at {there.node_id}: start it first") from error
+        except (OSError, FrameError) as error:
+            raise BusyError(
+                f"no node answers at {there.node_id} ({error}): see that it runs, and has the same "
+                "secret and TLS as the members"
+            ) from error
+        if not isinstance(answer, Hello):
+            raise BusyError(f"the node at {there.node_id} does not say who it is; try again")
+        return answer
+
+    def _remove(self, name: str) -> None:
+        members = self._settled().members
+        self._replace(next((m.member_id for m in members if m.node_id == name), name), None)

@@ -1,0 +1,230 @@
+"""A whole cluster within one test, on a network in memory that the test can cut.
+
+    with raft.testing.Cluster(Counter) as cluster:
+        cluster.replicas[0].propose(b"1")
+        cluster.isolate(cluster.leader())
+        ...
+
+The nodes are real: they have their threads, and their logs in a temporary directory. They need no
+port, so tests can run side by side.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from queue import SimpleQueue
+from tempfile import TemporaryDirectory
+from typing import Final, Generic, Self, TypeVar
+from weakref import WeakSet
+
+from raft.config import TICK_S, NodeConfig
+from raft.errors import RaftError
+from raft.replica import Replica
+from raft.sockets import Listening, PortTakenError, cut
+from raft.state import State
+
+S = TypeVar("S", bound=State)
+
+# A leader that is cut off is replaced in about a second.
+QUICK: Final = NodeConfig(0.1, 0.8, 1.2)
+PATIENCE_S: Final = 60.0
+_PORT: Final = 1  # of all nodes: each has a host of its own
+
+
+class _Port:
+    """Listens in memory. It is a ``raft.sockets.Listening``."""
+
+    def __init__(self, address: tuple[str, int]) -> None:
+        self._address = address
+        # The end of a connection, and who has dialled it. None: this listens no more.
+        self.callers: SimpleQueue[tuple[socket.socket, tuple[str]] | None] = SimpleQueue()
+        self.is_open = True
+
+    def accept(self) -> tuple[socket.socket, tuple[str]]:
+        if (caller := self.callers.get()) is None:
+            raise OSError(errno.EBADF, "the port is closed")
+        return caller
+
+    def getsockname(self) -> tuple[str, int]:
+        return self._address
+
+    def shutdown(self, how: int, /) -> None:
+        self.is_open = False
+        self.callers.put(None)
+
+    def close(self) -> None:
+        while not self.callers.empty():
+            if caller := self.callers.get():
+                caller[0].close()
+
+
+class Network:
+    """Connects hosts in memory. Give ``network.host(name)`` to a ``Replica`` as its ``transport``."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()  # guards all that follows
+        self._ports: dict[tuple[str, int], _Port] = {}
+        self._cuts: set[frozenset[str]] = set()  # pairs of hosts that can't reach each other
+        self._connections: dict[frozenset[str], WeakSet[socket.socket]] = {}  # by the same
+
+    def host(self, name: str) -> _Host:
+        """The transport for a node whose address begins with this name."""
+        return _Host(self, name)
+
+    def cut(self, one: str, other: str) -> None:
+        """From now on these two hosts hear nothing of each other, not even that one has ended."""
+        pair = frozenset((one, other))
+        with self._lock:
+            self._cuts.add(pair)
+            for sock in list(self._connections.pop(pair, ())):
+                cut(sock)
+
+    def heal(self) -> None:
+        """Let all hosts reach each other again."""
+        with self._lock:
+            self._cuts.clear()
+
+    def listen(self, address: tuple[str, int]) -> Listening:
+        """Open a port. Raises AddressError."""
+        with self._lock:
+            if address in self._ports and self._ports[address].is_open:
+                raise PortTakenError(f"can't listen on {address}: the port is in use", address[1])
+            port = self._ports[address] = _Port(address)
+            return port
+
+    def dial(self, host: str, address: tuple[str, int]) -> socket.socket:
+        """A connection from this host. Raises OSError."""
+        pair = frozenset((host, address[0]))
+        with self._lock:
+            if pair in self._cuts:
+                raise TimeoutError(errno.ETIMEDOUT, "the network is cut")
+            port = self._ports.get(address)
+            if port is None or not port.is_open:
+                raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+            near, far = socket.socketpair()
+            self._connections.setdefault(pair, WeakSet()).update((near, far))
+            port.callers.put((far, (host,)))
+            return near
+
+
+class _Host:
+    """A host in such a network. It is a ``raft.sockets.Transport``."""
+
+    def __init__(self, network: Network, name: str) -> None:
+        self._network = network
+        self._name = name
+
+    def listen(self, host: str, port: int) -> Listening:
+        return self._network.listen((host, port))
+
+    def dial(self, address: tuple[str, int], timeout_s: float) -> socket.socket:
+        return self._network.dial(self._name, address)
+
+
+class Cluster(Generic[S]):
+    """Nodes that are known by their numbers, from 0 on. Close it, or use it in a ``with``."""
+
+    def __init__(
+        self, make_state: Callable[[], S], size: int = 3, *, config: NodeConfig = QUICK
+    ) -> None:
+        """Returns when all nodes vote. ``make_state`` is called for each start of a node."""
+        self._make_state = make_state
+        self._config = config
+        self.network = Network()
+        self.replicas: dict[int, Replica] = {}  # those that run
+        self.states: dict[int, S] = {}  # of the same; look at one within ``Replica.read``
+        self._size = size
+        with ExitStack() as undo:
+            self._directory = Path(undo.enter_context(TemporaryDirectory(prefix="raft-")))
+            undo.callback(self._close_all)
+            for number in range(size):
+                self.start(number)
+            for number in range(1, size):
+                self.replicas[0].add_member(f"{_host(number)}:{_PORT}")
+            _wait(lambda: all(map(self._votes_with_all, self.replicas.values())), "all vote")
+            self._undo = undo.pop_all()
+
+    def _votes_with_all(self, replica: Replica) -> bool:
+        return replica.status().voters == self._size and replica.read(lambda: True)
+
+    def start(self, number: int) -> Replica:
+        """Start a node that was stopped or has crashed, with a new state and its old directory."""
+        host, state = _host(number), self._make_state()
+        self.replicas[number] = replica = Replica(
+            *(self._directory / host, state, f"{host}:{_PORT}"),
+            found=number == 0,
+            name=host,
+            config=self._config,
+            transport=self.network.host(host),
+        )
+        self.states[number] = state
+        return replica
+
+    def stop(self, number: int) -> None:
+        """Stop a node as its operator would: it hands over, and saves its state."""
+        del self.states[number]
+        self.replicas.pop(number).close()
+
+    def crash(self, number: int) -> None:
+        """End a node as ``kill -9`` would: it tells nobody, and saves nothing."""
+        self.replicas[number].abort()
+        self.stop(number)
+
+    def isolate(self, *numbers: int) -> None:
+        """Cut these nodes off from all others, until ``heal``."""
+        for number in numbers:
+            for other in set(range(self._size)).difference(numbers):
+                self.network.cut(_host(number), _host(other))
+
+    def heal(self) -> None:
+        """Let all nodes reach each other again."""
+        self.network.heal()
+
+    def leader(self) -> int:
+        """The node that a majority follows now; waits for one. Raises TimeoutError."""
+        found: list[int] = []
+
+        def is_found() -> bool:
+            for number, replica in self.replicas.items():
+                with suppress(RaftError):  # it is cut off, and has just noticed
+                    if replica.is_leader and replica.read(lambda: True) and replica.is_leader:
+                        found.append(number)
+            return bool(found)
+
+        _wait(is_found, "a node leads")
+        return found[-1]
+
+    def close(self) -> None:
+        """End all nodes, and remove their directories."""
+        self._undo.close()
+
+    def _close_all(self) -> None:
+        for number in list(self.replicas):
+            self.crash(number)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+def _host(number: int) -> str:
+    return f"node{number}"
+
+
+def _wait(is_so: Callable[[], bool], what: str) -> None:
+    until_s = time.monotonic() + PATIENCE_S
+    while time.monotonic() < until_s:
+        with suppress(RaftError):
+            if is_so():
+                return
+        time.sleep(TICK_S)
+    raise TimeoutError(f"not within {PATIENCE_S:g} s: {what}")

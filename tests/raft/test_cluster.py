@@ -1,0 +1,126 @@
+"""The library as its users test it: whole clusters of ``raft.testing``, which need no port."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+import raft
+from raft.testing import QUICK, Cluster
+from tests.raft.support.waits import eventually
+
+
+class Counter(raft.State):
+    value = 0
+
+    def apply(self, command: bytes) -> int:
+        self.value += int(command)
+        return self.value
+
+    def save(self) -> bytes:
+        return b"%d" % self.value
+
+    def load(self, data: bytes) -> None:
+        self.value = int(data)
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster[Counter]]:
+    with Cluster(Counter) as cluster:
+        yield cluster
+
+
+def count(cluster: Cluster[Counter], number: int) -> int:
+    """The count at this node, as soon as it reaches a majority."""
+
+    def read() -> list[int]:
+        with suppress(raft.NoLeaderError, raft.NotLeaderError):
+            return [cluster.replicas[number].read(lambda: cluster.states[number].value)]
+        return []
+
+    return eventually(read, "it reads")[0]
+
+
+def test_every_node_takes_commands_and_reads(cluster: Cluster[Counter]) -> None:
+    """A read sees what any node has answered. An exception of the state reaches the one who asked."""
+    for number, replica in cluster.replicas.items():
+        assert replica.propose(b"1") == number + 1
+        assert count(cluster, (number + 1) % 3) == number + 1
+        with pytest.raises(ValueError, match="invalid literal"):
+            replica.propose(b"one")
+    with pytest.raises(TypeError, match="encode it first"):
+        replica.propose("1")  # type: ignore[arg-type]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["crash", "stop", "isolate"])
+def test_callers_at_other_nodes_do_not_notice_the_end_of_the_leader(end: str) -> None:
+    """No error, no command lost, and none done twice."""
+    # A call waits for twice the longest timeout, which has to do on a busy machine too.
+    with Cluster(Counter, config=replace(QUICK, election_timeout_max_s=4.0)) as cluster:
+        leader = cluster.leader()
+        others = [replica for number, replica in cluster.replicas.items() if number != leader]
+        with ThreadPoolExecutor(4) as pool:
+            calls = [pool.submit(others[number % 2].propose, b"1") for number in range(200)]
+            calls[20].result()
+
+            getattr(cluster, end)(leader)
+
+        assert sorted(call.result() for call in calls) == [*range(1, 201)]
+        assert cluster.leader() != leader
+        cluster.heal()
+        if end != "isolate":
+            cluster.start(leader)
+        assert count(cluster, leader) == 200
+
+
+@pytest.mark.slow
+def test_node_that_is_cut_off_answers_nothing_old(cluster: Cluster[Counter]) -> None:
+    old = cluster.leader()
+    cluster.isolate(old)
+    cluster.replicas[cluster.leader()].propose(b"1")
+
+    with pytest.raises(raft.NoLeaderError):
+        cluster.replicas[old].read(lambda: cluster.states[old].value)
+    with pytest.raises(raft.NoLeaderError):
+        cluster.replicas[old].propose(b"10")
+
+    cluster.heal()
+    assert count(cluster, old) == 1
+
+
+@pytest.mark.slow
+def test_state_survives_the_crash_of_all_nodes(cluster: Cluster[Counter]) -> None:
+    cluster.replicas[1].propose(b"5")
+
+    for number in range(3):
+        cluster.crash(number)
+    for number in range(3):
+        cluster.start(number)
+
+    assert [count(cluster, number) for number in range(3)] == [5, 5, 5]
+
+
+@pytest.mark.slow
+def test_members_are_changed_at_any_node(cluster: Cluster[Counter]) -> None:
+    """The leader's objections reach the one who asked."""
+    follower = cluster.replicas[(cluster.leader() + 1) % 3]
+    with pytest.raises(raft.BusyError, match="start it first"):
+        follower.add_member("node3:1")
+    with pytest.raises(ValueError, match="no member nobody"):
+        follower.remove_member("nobody")
+    new = cluster.start(3)
+
+    follower.add_member("node3:1")
+    assert new.wait_for_leader(60.0)
+    assert new.propose(b"1") == 1
+    eventually(lambda: new.status().voters == 4, "it votes")
+    follower.remove_member("node3")
+
+    eventually(lambda: new.status().voters == 3, "it has heard of that")
+    with pytest.raises(raft.NoLeaderError, match="was removed"):
+        eventually(lambda: new.read(bool), "it knows that this is committed")

@@ -1,0 +1,183 @@
+"""Long commands that are cut into parts, and joined again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raft import parts
+from raft.entries import Entry, EntryKind, Part, kind_of
+from raft.errors import NewerProgramNeededError
+from raft.parts import Outcome, Parts
+
+LONG = b"0123456789"
+
+
+def cut(*commands: bytes, write_id: int = 1) -> tuple[list[bytes], list[bytes]]:
+    """Above 5 bytes a command goes in parts of 4."""
+    its_parts, rest = parts.cut(write_id, commands, long_bytes=5, part_bytes=4)
+    return [*its_parts], rest
+
+
+def stamped(command: bytes, now_ms: int) -> bytes:
+    return b"%b@%d" % (command, now_ms)
+
+
+class Server:
+    """Its state is the commands that it has applied; each has itself as its result."""
+
+    def __init__(self, saved: Iterable[bytes] = ()) -> None:
+        self.parts = Parts(saved)
+        self.commands: list[bytes] = []
+
+    def machine(self, entries: Sequence[Entry]) -> list[object]:
+        self.commands += [each.data for each in entries if each.kind is EntryKind.COMMAND]
+        return [each.data if each.kind is EntryKind.COMMAND else None for each in entries]
+
+    def apply(self, log: Sequence[bytes], at_a_time: int = 100) -> list[object]:
+        entries = [Entry(index, 1, kind_of(data), data) for index, data in enumerate(log, 1)]
+        results: list[object] = []
+        while batch := entries[len(results) :][:at_a_time]:
+            results += self.parts.apply(batch, self.machine, stamped)
+        return results
+
+
+def test_write_is_applied_as_its_commands_in_their_order() -> None:
+    commands = [b"a", LONG, b"b", LONG[::-1], b"12345"]
+    its_parts, rest = cut(*commands)
+    server = Server()
+
+    results = server.apply([*its_parts[:2], b"other", *its_parts[2:], *rest])
+
+    assert server.commands == [b"other", *commands]
+    assert results == [*[Outcome.KEPT] * 2, b"other", *[Outcome.KEPT] * 4, *commands]
+    assert server.parts.saved() == []
+
+
+def test_part_counts_only_where_the_last_one_ended() -> None:
+    """So whoever does not know what became of a part can propose it again."""
+    (first, second, third), (end,) = cut(LONG)
+    server = Server()
+
+    results = server.apply([second, first, first, third, second, first, third, end])
+
+    kept = [result is Outcome.KEPT for result in results[:-1]]
+    assert kept == [False, True, True, False, True, True, True]
+    assert server.commands == [LONG]
+
+
+@pytest.mark.parametrize("what", ["lacks a part", "was dropped", "was done"])
+def test_end_without_all_its_parts_does_nothing(what: str) -> None:
+    its_parts, (end,) = cut(LONG)
+    before = {
+        "lacks a part": its_parts[:-1],
+        "was dropped": [*its_parts, parts.drop(1)],
+        "was done": [*its_parts, end],
+    }[what]
+    server = Server()
+
+    assert server.apply([*before, end])[-1] is Outcome.MISSING
+    assert len(server.commands) == (what == "was done")
+
+
+def test_end_with_a_time_makes_its_command_say_that_time() -> None:
+    """Other entries stay as they are. Without a time, so does the command."""
+    its_parts, (end,) = cut(LONG)
+    log = [parts.with_time(Part(each), 77) for each in (*its_parts, end)]
+    server = Server()
+
+    server.apply(log)
+
+    assert log[:-1] == its_parts
+    assert server.commands == [LONG + b"@77"]
+
+
+def test_write_beyond_the_limit_is_refused_until_there_is_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its whole size counts from its first part on, so what has begun can be finished."""
+    monkeypatch.setattr(parts, "BEGUN_BYTES_MAX", 19)
+    (mine, *_), _ = cut(LONG)
+    (other, *_), _ = cut(LONG, write_id=2)
+
+    results = Server().apply([mine, other, parts.drop(1), other])
+
+    assert results == [Outcome.KEPT, Outcome.REFUSED, None, Outcome.KEPT]
+
+
+@given(data=st.data())
+def test_result_depends_neither_on_batches_nor_on_a_restart(data: st.DataObject) -> None:
+    """Parts of two writes come in any order, also twice, with drops between them."""
+    one, other = cut(LONG, b"x", b"abcdefg"), cut(b"ABCDEFGHI", write_id=2)
+    whole = [*one[0], *other[0], *one[1], *other[1]]
+    log = [*whole]
+    for extra in data.draw(st.lists(st.sampled_from([*whole, parts.drop(1), parts.drop(2)]))):
+        log.insert(data.draw(st.integers(0, len(log))), extra)
+    restart = data.draw(st.integers(0, len(log)))
+    single, before = Server(), Server()
+
+    expected = single.apply(log, at_a_time=1)
+    results = before.apply(log[:restart], at_a_time=data.draw(st.integers(1, 9)))
+    after = Server(sorted(before.parts.saved()))
+    results += after.apply(log[restart:])
+
+    assert results == expected
+    assert sorted(after.parts.saved()) == sorted(single.parts.saved())
+    assert {*single.commands} <= {LONG, b"x", b"abcdefg", b"ABCDEFGHI"}
+
+
+def test_command_that_takes_several_goes_is_joined_once() -> None:
+    its_parts, (end,) = cut(LONG)
+    server, seen = Server(), list[Entry]()
+    server.apply(its_parts)
+    entry = Entry(4, 1, EntryKind.PART, end)
+
+    def apply_slowly(entries: Sequence[Entry]) -> list[object]:
+        seen.extend(entries)
+        return ["done"] * (len(seen) == 2)
+
+    assert server.parts.apply([entry], apply_slowly, stamped) == []
+    assert server.parts.apply([entry], apply_slowly, stamped) == ["done"]
+    assert seen[0] is seen[1]
+
+
+def test_command_that_the_program_does_not_know_keeps_its_parts_for_the_next() -> None:
+    """The state is saved before that entry, and the log may no longer have the parts."""
+    its_parts, (end,) = cut(LONG)
+    older = Server()
+    older.apply(its_parts)
+
+    def refuse(entries: Sequence[Entry]) -> list[object]:
+        raise NewerProgramNeededError
+
+    with pytest.raises(NewerProgramNeededError):
+        older.parts.apply([Entry(4, 1, EntryKind.PART, end)], refuse, stamped)
+
+    assert Server(older.parts.saved()).apply([end]) == [LONG]
+
+
+def test_bytes_that_are_no_part_are_refused() -> None:
+    """At the peer port, and in a saved state: to apply them would end the node."""
+    (first, second, _), (end,) = cut(LONG)
+    for good in (first, end, parts.drop(1)):
+        parts.check(good)
+    for bad in (b"", first[:17], first + LONG, end[:-1], parts.drop(1) + b"x", b"\3" + end[1:]):
+        with pytest.raises(ValueError, match="a part"):
+            parts.check(bad)
+    for saved in ([second], [first, end]):
+        with pytest.raises(ValueError, match="does not follow"):
+            Parts(saved)
+
+
+def test_entries_have_the_bytes_of_protocol_7() -> None:
+    """Logs hold them."""
+    (_, _, last), (end,) = cut(LONG, write_id=0xAB)
+
+    assert last.hex(" ", -4) == "00000000 00000000 ab000000 08000000 0a3839"
+    timed = parts.with_time(Part(end), 5)
+    assert timed.hex(" ", -4) == "01000000 00000000 ab000000 00000000 0a000000 00000000 05"
+    assert parts.drop(0xAB).hex(" ", -4) == "02000000 00000000 ab000000 00000000 00"
+    assert (EntryKind.PART, EntryKind.PROTOCOL, parts.BEGUN_BYTES_MAX) == (4, 5, 256 << 20)
