@@ -146,6 +146,12 @@ class Callers:
             lost = OutcomeUnknownError("this node lost the leadership")
             self._end(self.writes.step_down(self._core.led_commit_index, lost))
             self._awaited.clear()
+        for pending in self._long_writes.take_all():
+            if pending.may_follow:
+                pending.was_held, pending.deadline_s = True, self.deadline_s()
+                self.writes.add(pending)
+            else:
+                self._end(ended([pending], self._core.not_leader()))
         # Reads for one leadership end, the others begin anew.
         self.questions.clear()
         self._begin_anew(self.reads.take())
@@ -202,7 +208,7 @@ class Callers:
         withheld, self._withheld = self._withheld, []
         self._end(ended(withheld, OutcomeUnknownError(why)))
         self._end(self.writes.fail(OutcomeUnknownError(why), error))
-        self._end(self._long_writes.fail(error))
+        self._end(ended(self._long_writes.take_all(), error))
 
     def check_leading(self) -> None:
         """Raise NotLeaderError or NoLeaderError unless this node leads, and may serve."""
@@ -325,7 +331,7 @@ class Callers:
     def move_writes(self) -> None:
         """Bring the writes that wait on their way: those of this node's callers, and of followers."""
         if self._long_writes.waiting:
-            self._end(self._long_writes.move(self._now_s()))
+            self._end(self._long_writes.move())
         if self.writes.has_waiting:
             self._end(self.writes.outdated(self.least_basis))
             if self._has_taker:

@@ -492,7 +492,9 @@ class RaftCore:
             self._commit_to(index)
             if not self._has_vote and self.membership_is_settled:
                 # This leader has removed itself, and was needed until that was committed (thesis
-                # 4.2.2).
+                # 4.2.2). Another one need not wait for the election timeout.
+                if (heir := self.leadership.able_heir(None, ())) is not None:
+                    self._messages.append(TimeoutNow(self.member_id, heir, self.term))
                 self._become_follower(self.term, None)
 
     def _commit_to(self, index: int) -> None:

@@ -35,7 +35,7 @@ from raft.entries import Entry
 _KEPT_NAME: Final = re.compile(r"log-[0-9a-f]{8}-([0-9a-f]{16})-([0-9a-f]{16})\.kept")
 
 
-class Part(NamedTuple):
+class Stretch(NamedTuple):
     """The entries of one segment that count: those from ``first`` to before ``end``."""
 
     first: int
@@ -52,22 +52,22 @@ class MemberLog(NamedTuple):
     """What one member has of the log."""
 
     last: tuple[int, int]  # term and index of its last entry: the higher, the better
-    parts: Sequence[Part]  # in the order of their indexes; there may be gaps
+    stretches: Sequence[Stretch]  # in the order of their indexes; there may be gaps
 
 
-def kept_parts(directory: Path) -> list[Part]:
+def kept_stretches(directory: Path) -> list[Stretch]:
     """What has left the log in a data directory, and was kept. Raises OSError."""
     found = ((_KEPT_NAME.fullmatch(path.name), path) for path in directory.iterdir())
-    return sorted(Part(int(m[1], 16), int(m[2], 16), path) for m, path in found if m)
+    return sorted(Stretch(int(m[1], 16), int(m[2], 16), path) for m, path in found if m)
 
 
 def first_without_gap(directory: Path) -> int:
     """The entry from which on this member has all of the log. Raises OSError."""
     first = min(_first_index(path) for path in directory.glob("log-*.seg"))
-    for part in reversed(kept_parts(directory)):
-        if part.end < first:
+    for stretch in reversed(kept_stretches(directory)):
+        if stretch.end < first:
             break
-        first = min(first, part.first)
+        first = min(first, stretch.first)
     return first
 
 
@@ -81,7 +81,8 @@ def member_log(directory: Path) -> MemberLog | None:
     Raises CorruptLogError, UnknownFormatError or OSError.
     """
     segments = sorted(directory.glob("log-*.seg"))
-    kept = kept_parts(directory)  # in this order: one that leaves the log meanwhile is found twice
+    # In this order: one that leaves the log meanwhile is found twice.
+    kept = kept_stretches(directory)
     if len(segments) > 1 and is_cut_short(segments[-1]):
         segments.pop()
     if not segments:
@@ -90,15 +91,15 @@ def member_log(directory: Path) -> MemberLog | None:
     last, end = (header.base_term, header.first_index - 1), header.first_index
     if entries:
         last, end = (entries[-1].term, entries[-1].index), entries[-1].index + 1
-    parts: list[Part] = []
+    stretches: list[Stretch] = []
     for path in reversed(segments):
         if (first := _first_index(path)) < end:
-            parts.append(Part(first, end, path))
+            stretches.append(Stretch(first, end, path))
         if _header_of(path).begins_anew:
             break
         # A later segment replaces what earlier ones hold from its first entry on.
         end = min(end, first)
-    return MemberLog(last, sorted([*kept, *parts]))
+    return MemberLog(last, sorted([*kept, *stretches]))
 
 
 def committed(log: MemberLog, index: int) -> MemberLog:
@@ -106,52 +107,52 @@ def committed(log: MemberLog, index: int) -> MemberLog:
 
     Others may have replaced the rest. What has left the log was committed.
     """
-    parts = (
-        part if part.path.suffix == ".kept" else part._replace(end=min(part.end, index + 1))
-        for part in log.parts
+    stretches = (
+        each if each.path.suffix == ".kept" else each._replace(end=min(each.end, index + 1))
+        for each in log.stretches
     )
-    return log._replace(parts=[part for part in parts if part.first < part.end])
+    return log._replace(stretches=[each for each in stretches if each.first < each.end])
 
 
-def parts_after(logs: Sequence[MemberLog], index: int) -> Iterator[Part]:
+def stretches_after(logs: Sequence[MemberLog], index: int) -> Iterator[Stretch]:
     """Where the entries after ``index`` are, in their order, up to the first one that no log has.
 
     ``logs`` are in their order, the best first.
     """
-    while (part := _part_at(logs, index + 1)) is not None:
-        yield part
-        index = part.end - 1
+    while (stretch := _stretch_at(logs, index + 1)) is not None:
+        yield stretch
+        index = stretch.end - 1
 
 
-def _part_at(logs: Sequence[MemberLog], index: int) -> Part | None:
+def _stretch_at(logs: Sequence[MemberLog], index: int) -> Stretch | None:
     # What others have beyond the end of the best log was never committed.
     end_max = logs[0].last[1] + 1 if logs else 0
     for log in logs:
-        at = bisect_right(log.parts, index, key=lambda part: part.first)
-        if at and index < (end := min(log.parts[at - 1].end, end_max)):
-            return Part(index, end, log.parts[at - 1].path)
-        if at < len(log.parts):
-            end_max = min(end_max, log.parts[at].first)  # from there on, this log is better
+        at = bisect_right(log.stretches, index, key=lambda each: each.first)
+        if at and index < (end := min(log.stretches[at - 1].end, end_max)):
+            return Stretch(index, end, log.stretches[at - 1].path)
+        if at < len(log.stretches):
+            end_max = min(end_max, log.stretches[at].first)  # from there on, this log is better
     return None
 
 
 def term_at(logs: Sequence[MemberLog], index: int) -> int | None:
     """The term of an entry, if one of the logs knows it. Raises CorruptLogError or OSError."""
-    if (part := _part_at(logs, index)) is not None:
-        return read_part(part)[0].term
-    if (part := _part_at(logs, index + 1)) is not None:
-        header = _header_of(part.path)
+    if (stretch := _stretch_at(logs, index)) is not None:
+        return read_stretch(stretch)[0].term
+    if (stretch := _stretch_at(logs, index + 1)) is not None:
+        header = _header_of(stretch.path)
         return header.base_term if header.first_index == index + 1 else None
     return None
 
 
-def read_part(part: Part) -> Sequence[Entry]:
+def read_stretch(stretch: Stretch) -> Sequence[Entry]:
     """Its entries. Raises CorruptLogError if one is missing, or OSError."""
-    entries = _read(part.path)
-    start = part.first - entries[0].index if entries else 0
-    entries = entries[start : start + part.end - part.first]
-    if start < 0 or len(entries) != part.end - part.first:
-        raise CorruptLogError(part.path, 0, f"it lacks entries from {part.first} on")
+    entries = _read(stretch.path)
+    start = stretch.first - entries[0].index if entries else 0
+    entries = entries[start : start + stretch.end - stretch.first]
+    if start < 0 or len(entries) != stretch.end - stretch.first:
+        raise CorruptLogError(stretch.path, 0, f"it lacks entries from {stretch.first} on")
     return entries
 
 

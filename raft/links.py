@@ -44,6 +44,7 @@ from raft.trust import Trust
 
 log = logging.getLogger(__name__)
 
+REFUSED: Final = "refused by the peer: "  # begins such a ``last_error``
 QUEUE_MESSAGES_MAX: Final = 256
 NOTICES_BYTES_MAX: Final = 16 << 20  # that wait for a slow peer; more are lost
 BACKOFF_S_MIN: Final = 0.05
@@ -303,7 +304,7 @@ class PeerLink:
             return None
         if isinstance(answer, Refused):
             self._release(sock)
-            self._note_failure(logging.ERROR, f"refused by the peer: {answer.reason}")
+            self._note_failure(logging.ERROR, REFUSED + answer.reason)
             self._judge(answer.boot_id)
             return None
         self._judge(answer.boot_id)

@@ -35,7 +35,7 @@ from raft.guard import Guard
 from raft.handshake import NO_CLUSTER, receive_handshake, receive_text
 from raft.loop import Loop
 from raft.membership import Identity, MemberId
-from raft.messages import FIRST_PROGRAM, Message, Program
+from raft.messages import ANY_PROGRAM, Message, Program
 from raft.sockets import Receiver, configure, cut, has_ended, reason
 from raft.tls import TlsSocket
 from raft.trust import Trust
@@ -95,7 +95,7 @@ class PeerListener:
         lease_reads: bool,
         on_fatal: Callable[[BaseException], None],
         handshake_timeout_s: float = 5.0,
-        program: Program = FIRST_PROGRAM,
+        program: Program = ANY_PROGRAM,
         trust: Trust | None = None,
     ) -> None:
         """Binds the address at once, so that a port in use is noticed early. Raises AddressError.
@@ -261,7 +261,8 @@ class PeerListener:
                 raise FrameError("a refusal instead of a Hello")
             if hello.cluster_id == NO_CLUSTER:
                 answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
-                if self.trust.answer(sock, hello, answer, timeout_s):
+                # Who listens is asked of strangers too, and they could pass that handshake on to here.
+                if self.trust.answer(sock, hello, answer, timeout_s) and hello.to == NO_CLUSTER:
                     self._answer_question(sock, answer)
                 return None
             is_invited = hello.to == me.member_id and self._take_invitation(inbound, hello)
@@ -300,7 +301,7 @@ class PeerListener:
         try:
             question = receive_text(sock, FrameType.QUESTION, self._handshake_timeout_s)
         except ConnectionError:
-            return  # it only wanted to know who listens
+            return  # it has hung up
         sock.sendall(encode_text(FrameType.ANSWER, me.ids, self.on_question(question)))
 
     def _hello(self, ids: tuple[str, MemberId, MemberId], me: Identity) -> Hello:

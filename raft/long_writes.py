@@ -6,8 +6,10 @@ applied, the write itself is proposed, with ends in the place of its long comman
 
 Rule 1: until then the write is certainly not done, whatever became of a part. So all errors up to
 there are definite.
-Rule 2: a write that has begun goes on under the next leader, if it may follow one.
-Rule 3: the node that proposes may die. So the leader drops the parts of a write that stands still.
+Rule 2: a write is for one leader. While the next is elected, its caller may give up and write something
+newer elsewhere. So it goes back to its caller, like any that had to wait (``raft/writes.py``).
+Rule 3: the parts of a write that has failed are dropped with the node's next long write. The node may
+also die, so the leader drops those of a write that stands still.
 
 No lock of its own: the node's. ``raft/callers.py`` uses this.
 """
@@ -26,6 +28,7 @@ from raft.errors import (
     AskAgainError,
     BusyError,
     NoLeaderError,
+    NotLeaderError,
     OutcomeUnknownError,
     RaftError,
 )
@@ -37,6 +40,7 @@ from raft.waiting import Pending, ended
 class _LongWrite:
     """A write whose parts are not all in the log yet."""
 
+    write_id: int
     pending: Pending
     size_bytes: int
     part: Part | None  # the first that is not known to be applied; None: all are
@@ -62,6 +66,9 @@ class LongWrites:
         self.waiting: deque[_LongWrite] = deque()
         self._sent: Pending | None = None  # the part that is under way
         self._has_ended = False  # that one; set without the lock
+        self._failed_ids: deque[int] = (
+            deque()
+        )  # of writes that left parts; added to without the lock
         self._idle_ticks: dict[tuple[int, int], int] = {}  # by a write's id and its progress
 
     def add(self, pending: Pending) -> None:
@@ -73,26 +80,30 @@ class LongWrites:
         its_parts, rest = parts.cut(
             write_id, pending.commands, config.long_bytes, config.part_bytes
         )
-        pending.on_done = partial(_tell, pending.on_done)
         pending.blind = False  # its parts may be dropped
         if pending.keeps_place:
-            pending.commands = [*its_parts, *rest]
+            pending.commands, pending.on_done = [*its_parts, *rest], partial(_tell, pending.on_done)
             self._write(pending)
-        else:
-            pending.commands, pending.needs_stamp = rest, True  # it will be later by then
-            self.waiting.append(_LongWrite(pending, size_bytes, next(its_parts), its_parts))
+            return
+        write = _LongWrite(write_id, pending, size_bytes, next(its_parts), its_parts)
+        pending.on_done = partial(self._on_write_end, write, pending.on_done)
+        pending.commands, pending.needs_stamp = rest, True  # it will be later by then
+        self.waiting.append(write)
 
-    def move(self, now_s: float) -> Sequence[Pending]:
+    def move(self) -> Sequence[Pending]:
         """Propose what is due. Returns the writes that have failed."""
         failed: list[Pending] = []
         while self.waiting and (self._sent is None or self._has_ended):
             write, sent, self._sent = self.waiting[0], self._sent, None
             try:
                 if sent is not None:
-                    _note(write, sent, now_s)
+                    _note(write, sent)
                 self._propose(write)
-            except NoLeaderError as error:
-                failed += self.fail(error)  # the others have waited as long
+            except OutcomeUnknownError:  # of a part, which changes nothing
+                error = BusyError("no majority takes so long a write now; try again")
+                failed += ended(self.take_all(), error)
+            except (NoLeaderError, NotLeaderError) as error:
+                failed += ended(self.take_all(), error)  # the others have waited as long
             except RaftError as error:
                 failed += ended([self.waiting.popleft().pending], error)
         return failed
@@ -104,24 +115,33 @@ class LongWrites:
             self._write(pending)
             self.waiting.popleft()
             return
+        drops = [parts.drop(self._failed_ids.popleft()) for _ in range(len(self._failed_ids))]
         sent = Pending(
-            *(pending.term, self._deadline_s(len(write.part)), self._on_end, [write.part]),
+            *(pending.term, self._deadline_s(len(write.part)), self._on_part_end),
+            [*drops, write.part],
             may_follow=pending.may_follow,
             basis=pending.basis,
         )
         self._write(sent)
         self._sent, self._has_ended = sent, False
 
-    def _on_end(self, sent: Pending) -> None:
+    def _on_part_end(self, sent: Pending) -> None:
         if sent is self._sent:
             self._has_ended = True
 
-    def fail(self, error: RaftError) -> Sequence[Pending]:
-        """End all with this definite error."""
-        failed = ended([write.pending for write in self.waiting], error)
+    def _on_write_end(
+        self, write: _LongWrite, on_done: Callable[[Pending], None], pending: Pending
+    ) -> None:
+        if write.has_begun and pending.error is not None:
+            self._failed_ids.append(write.write_id)
+        _tell(on_done, pending)
+
+    def take_all(self) -> list[Pending]:
+        """Go on with none of them. They are certainly not done."""
+        taken = [write.pending for write in self.waiting]
         self.waiting.clear()
         self._sent = None
-        return failed
+        return taken
 
     def stalled(self, progress: Mapping[int, int], ticks: int) -> Sequence[Part]:
         """Time has passed, and these writes of any node have come so far: the drops that are due."""
@@ -131,18 +151,16 @@ class LongWrites:
         return [parts.drop(each[0]) for each in idle if each not in self._idle_ticks]
 
 
-def _note(write: _LongWrite, sent: Pending, now_s: float) -> None:
-    """The part that was under way has ended. Raises a definite error if the write can't go on."""
-    if sent.error is None:
-        if sent.results != [parts.Outcome.KEPT]:
-            why = "it stood still for too long" if write.has_begun else "too many are under way"
-            raise BusyError(f"a long write was not taken: {why}; try again")
-        write.part, write.has_begun = next(write.later, None), True
-    elif isinstance(sent.error, OutcomeUnknownError):
-        if now_s >= sent.deadline_s:
-            raise BusyError("no majority takes so long a write now; try again")
-    elif not (isinstance(sent.error, AskAgainError) and write.has_begun):
+def _note(write: _LongWrite, sent: Pending) -> None:
+    """The part that was under way has ended. Raises RaftError if the write can't go on."""
+    if isinstance(sent.error, AskAgainError) and write.has_begun:
+        return  # the leader was busy: the same part again
+    if sent.error is not None:
         raise sent.error
+    if sent.results[-1] is not parts.Outcome.KEPT:
+        why = "it stood still for too long" if write.has_begun else "too many are under way"
+        raise BusyError(f"a long write was not taken: {why}; try again")
+    write.part, write.has_begun = next(write.later, None), True
 
 
 def _tell(on_done: Callable[[Pending], None], pending: Pending) -> None:

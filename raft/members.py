@@ -10,6 +10,7 @@ A question is answered on its own thread, ``greet-peer``.
 from __future__ import annotations
 
 import json
+import ssl
 import time
 from typing import Final
 
@@ -24,13 +25,14 @@ from raft.errors import (
 )
 from raft.frames import FrameError, Hello
 from raft.json_input import parse_json
-from raft.membership import Member, Membership
+from raft.links import REFUSED
+from raft.membership import Member, MemberId, Membership
 from raft.node import RaftNode
 from raft.questions import ask
-from raft.trust import Trust
+from raft.trust import StrangerError, Trust
 from raft.version import PARTS_PROTOCOL, PROTOCOL, VERSION
 
-UNKNOWN_ID: Final = "0" * 16  # of whoever listens at an address
+UNKNOWN_ID: Final = "f" * 16  # of whoever listens at an address. Zeros would announce a question
 _ERRORS: Final = {
     kind.__name__: kind for kind in (BusyError, NoSpaceError, OutcomeUnknownError, ValueError)
 }
@@ -71,11 +73,13 @@ class Members:
             answer = ask(
                 *(node.identity, node.boot_id, node.config.program),
                 *((leader.host, leader.peer_port), question, self._trust),
-                timeout_s=4 * self._patience_s,
+                timeout_s=5 * self._patience_s,
             )
             failure = parse_json(answer)
         except ConnectionRefusedError as error:
             raise NoLeaderError(f"the leader {leader.node_id} has ended; try again") from error
+        except StrangerError as error:  # while the secret is being changed
+            raise NotLeaderError(leader) from error
         except (OSError, FrameError, ValueError) as error:
             text = f"the leader {leader.node_id} did not answer ({error}); it is safe to ask again"
             raise OutcomeUnknownError(text) from error
@@ -129,15 +133,28 @@ class Members:
                     raise
 
     def _add(self, address: str) -> None:
+        """Return when it votes: until then, the cluster does not bear the failures that people count on."""
+        member_id, until_s = self._let_in(address), time.monotonic() + self._patience_s
+        while not self._settled().is_voter(member_id) and time.monotonic() < until_s:
+            link = self._node.driver.links.get(member_id)
+            if link is not None and (refusal := link.last_error).startswith(REFUSED):
+                self._replace(member_id, None)
+                raise ValueError(
+                    f"{address} is not let in, but {refusal}. If it has founded a cluster by mistake, "
+                    "start it with an empty directory, and without found=True"
+                )
+            time.sleep(TICK_S)
+
+    def _let_in(self, address: str) -> MemberId:
         node = self._node
         host, port = parse_address(address)
         members = self._settled().members
         known = next((m for m in members if (m.host, m.peer_port) == (host, port)), None)
         if known is not None and node.peers.is_alive(known.member_id):
-            return
+            return known.member_id
         hello = self._who_listens(Member(UNKNOWN_ID, address, host, port, port, voter=False))
         if known is not None and known.member_id == hello.sender:
-            return
+            return known.member_id
         # The members may agree on this version's protocol at any moment.
         if hello.program.protocol < PROTOCOL:
             raise ValueError(f"the node at {address} is too old: start it with version {VERSION}")
@@ -150,19 +167,24 @@ class Members:
             self._replace(known.member_id, None)
         newcomer = Member(hello.sender, hello.node_id, host, port, port, voter=False)
         self._replace(newcomer.member_id, newcomer)
+        return newcomer.member_id
 
     def _who_listens(self, there: Member) -> Hello:
+        """Raises BusyError, or ValueError if that node is not for this cluster."""
+        it = f"the node at {there.node_id}"
         try:
             answer = self._node.peers.who_listens(there)
         except ConnectionRefusedError as error:
             raise BusyError(f"no node answers at {there.node_id}: start it first") from error
+        except (StrangerError, ssl.SSLCertVerificationError) as error:
+            raise ValueError(f"{it} is not let in: {error}") from error
         except (OSError, FrameError) as error:
             raise BusyError(
                 f"no node answers at {there.node_id} ({error}): see that it runs, and has the same "
                 "secret and TLS as the members"
             ) from error
         if not isinstance(answer, Hello):
-            raise BusyError(f"the node at {there.node_id} does not say who it is; try again")
+            raise BusyError(f"{it} does not say who it is; try again")
         return answer
 
     def _remove(self, name: str) -> None:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from raft.entries import Entry, EntryKind
 from raft.membership import MemberId
-from raft.version import PROTOCOL
+from raft.version import PROTOCOL, VERSION
 
 
 class ImpossibleMessageError(Exception):
@@ -41,6 +41,7 @@ class Program(NamedTuple):
 
 
 FIRST_PROGRAM: Final = Program(1, "0.1.0", 1)  # the only one that does not say what it is
+ANY_PROGRAM: Final = Program(1, VERSION)  # whose commands have not changed since its first version
 
 
 class AppendEntries(NamedTuple):

@@ -4,7 +4,7 @@
     node.start()
     done = node.propose([b"command"])      # it is applied; done.results has what it came to
 
-Its parts are public: ``peers``, ``loop``, ``disk``, ``cluster_clock``, and in ``driver`` all others. Any
+These are public: ``peers``, ``loop``, ``disk``, ``cluster_clock``, and in ``driver`` all others. Any
 thread may read their fields. To change one, hold ``driver.changing``.
 
 Its threads are ``raft-loop``, which hears everybody and does all that is quick (``raft/loop.py``), and

@@ -12,8 +12,8 @@ PART begins with a header (big-endian):
     END                  of a command  of a command   u64: the time for it; 0: as it says itself
     DROP                 0             0              nothing: nobody goes on with this write
 
-Rule 1: a part counts only if it begins where the last one ended. So it may be proposed again, also to
-the next leader. An end does the command, so it is proposed once, like any command.
+Rule 1: a part counts only if it begins where the last one ended. So it does no harm if it comes twice,
+or late. An end does the command, so it is proposed once, like any command.
 Rule 2: the parts of writes that have begun belong to the state: they are saved and sent with it. So
 the log may be cut anywhere.
 Rule 3: what is joined depends on the entries alone, not on how many are applied at a time. The limit
@@ -93,8 +93,8 @@ def check(data: bytes) -> None:
     if more_bytes < 0:
         raise ValueError("a part's header is cut short")
     kind, _, offset, size_bytes = _HEADER.unpack_from(data)
-    fits = {_DATA: 0 < more_bytes <= size_bytes - offset, _END: more_bytes == _TIME.size}
-    if not fits.get(kind, kind == _DROP and not more_bytes):
+    is_data = kind == _DATA and 0 < more_bytes <= size_bytes - offset
+    if not is_data and (kind, more_bytes) not in ((_END, _TIME.size), (_DROP, 0)):
         raise ValueError(f"a part of type {kind} with {more_bytes} bytes at {offset}")
 
 

@@ -33,9 +33,9 @@ class Reads:
 
     def __init__(self) -> None:
         self.waiting: list[Pending] = []
-        self._looked_at: tuple[int, int] | None = (
-            None  # what ``take_due`` has found nothing more for
-        )
+        # What ``take_due`` has found nothing more for. A new ticket changes nothing about that: on a
+        # leader it is a round that is yet to begin, and a follower has no confirmed round.
+        self._looked_at: tuple[int, int] | None = None
 
     def add(self, reader: Pending) -> None:
         """This one waits until its ``ticket`` is confirmed, and its ``last`` index applied."""
@@ -82,9 +82,7 @@ class Lease:
         self._election_timeout_min_s = election_timeout_min_s
         self._clock = clock
         self._noted_round = 0  # the newest that was added to _started
-        self._started: deque[tuple[int, float]] = (
-            deque()
-        )  # (round, when it began), not confirmed yet
+        self._started: deque[tuple[int, float]] = deque()  # unconfirmed: round, its begin
         self._valid_until_s = 0.0
         self._wait_until_s = 0.0
 

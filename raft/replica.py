@@ -40,6 +40,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _AGREEMENT: Final = AgreedProtocol(b"%d" % PROTOCOL)
+_REMOVED: Final = "this node was removed from its cluster"
 
 
 class Replica:
@@ -51,7 +52,7 @@ class Replica:
 
     Every node takes calls. One of them, the *leader*, puts them in order. If it dies, another one
     leads within a second. If it hangs or is cut off, that takes as long as ``NodeConfig`` says. Calls
-    wait meanwhile, for twice the longest election timeout at most.
+    wait meanwhile, for twice the longest election timeout at most. Long commands also wait for each other.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class Replica:
         ``transport`` is for tests: see ``raft.testing``.
 
         Raises DataDirError or StateError if the directory is damaged or in use, AddressError if the
-        port is, CertificateError, ValueError or OSError.
+        port is, CertificateError, ValueError, OSError, or what ``State.load`` or ``State.save`` does.
         """
         self._address = parse_address(address)
         self._config = config or NodeConfig()
@@ -148,9 +149,8 @@ class Replica:
     def _on_invited(self, cluster_id: str) -> None:
         try:
             self._enter(cluster_id)
-        except (
-            OSError
-        ) as error:  # of the disk: the listener would take it for one of the connection
+        except OSError as error:
+            # It is of the disk. The listener would take it for one of the connection.
             self._fail(error)
 
     def _enter(self, cluster_id: str) -> None:
@@ -195,7 +195,7 @@ class Replica:
         with self._closing:
             with self._lock:
                 self._is_closed = True
-                node, self._node = self._node, None
+                node = self._node  # it stays there, for a fault that has to abort it
             self._has_entered.set()
             try:
                 if node is None:
@@ -208,6 +208,7 @@ class Replica:
                         log.info("the leadership was not handed over: %s", error)
                 node.stop()
             finally:
+                self._node = None
                 self._disk.close()
 
     def abort(self) -> None:
@@ -225,7 +226,7 @@ class Replica:
                 return
             self._fault = error
         self.abort()
-        log.critical("the node ends: a thread of Raft died of %r", error, exc_info=error)
+        log.critical("the node ends because of %r", error, exc_info=error)
 
         def clear_up() -> None:
             try:
@@ -266,6 +267,11 @@ class Replica:
             self._check_sound()
             raise
 
+    def _check_callable(self, node: RaftNode) -> None:
+        self._machine.check_not_held()
+        if _is_removed(node):
+            raise NoLeaderError(f"{_REMOVED}: ask a member")
+
     # ---- The state -----------------------------------------------------------------------------
 
     def propose(self, command: bytes) -> Any:
@@ -286,7 +292,7 @@ class Replica:
             raise TypeError(f"a command is bytes, not {type(command).__name__}: encode it first")
         commands = [bytes(command)]
         with self._running() as node:
-            _check_member(node)
+            self._check_callable(node)
             if self._machine.protocol < FORWARDING_PROTOCOL:
                 node.read_barrier(may_follow=True)  # it may only not have applied that yet
             may_follow = self._machine.protocol >= FORWARDING_PROTOCOL
@@ -308,9 +314,9 @@ class Replica:
         """
         while True:
             with self._running() as node:
-                _check_member(node)
+                self._check_callable(node)
                 barrier = node.read_barrier(may_follow=True)
-            with self._machine.lock:
+            with self._machine.held():
                 self._check_sound()
                 if not node.is_outdated(barrier):
                     return look()
@@ -345,17 +351,19 @@ class Replica:
     def add_member(self, address: str) -> None:
         """Let the node at ``address`` into the cluster. Does nothing if it is a member already.
 
-        It has to run, and be new. It votes as soon as it has the state. If a member has lost its
-        directory, start it anew and call this: the new member then takes the place of the old one.
+        It has to run, and be new. This returns when it has the state and votes, but after twice the
+        longest election timeout at the latest. If a member has lost its directory, start it anew and
+        call this: the new member then takes the place of the old one.
 
         Raises BusyError if nobody answers there, or another RaftError; after any, this may be called
-        again. ValueError: the cluster is full, the node's name is taken, or its version too old.
+        again. ValueError: the cluster is full, or the node has a name that is taken, too old a version,
+        another secret or another cluster.
         """
         with self._running():
             self._members.change("add", address)
 
     def remove_member(self, name: str) -> None:
-        """Take a node out of the cluster for good. Its directory is of no more use.
+        """Take a node out of the cluster. It serves nobody from then on: close it.
 
         Raises a RaftError. ValueError: there is no such member, or it is the last.
         """
@@ -363,17 +371,22 @@ class Replica:
             self._members.change("remove", name)
 
     def status(self) -> NodeStatus:
-        """How this node and its cluster are. Raises NoLeaderError while it belongs to none."""
+        """How this node and its cluster are. Only the leader knows which members are silent.
+
+        Raises NoLeaderError while this node belongs to no cluster.
+        """
         with self._running() as node:
             status = node.status()
-        troubles = status.trouble, self._trust.trouble(time.time())
+        troubles = (
+            _REMOVED if _is_removed(node) else status.trouble,
+            self._trust.trouble(time.time()),
+        )
         return replace(status, trouble="; ".join(filter(None, troubles)))
 
 
-def _check_member(node: RaftNode) -> None:
+def _is_removed(node: RaftNode) -> bool:
     with node.driver.lock:
-        if node.driver.core.is_removed:
-            raise NoLeaderError("this node was removed from its cluster: ask a member")
+        return node.driver.core.is_removed
 
 
 def _trust(

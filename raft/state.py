@@ -19,10 +19,12 @@ the file. It is replaced whole: a crash leaves the old file or the new one.
 from __future__ import annotations
 
 import errno
+import logging
 import struct
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from hashlib import blake2b
 from io import BytesIO
 from pathlib import Path
@@ -35,6 +37,8 @@ from raft.machine import APPLY_S_MAX, StateMachine
 from raft.membership import Membership, Snapshot
 from raft.parts import Parts
 from raft.version import PROTOCOL, VERSION
+
+log = logging.getLogger(__name__)
 
 CHECKSUM_BYTES: Final = 16
 _POSITION: Final = struct.Struct(">QQQI")
@@ -64,6 +68,8 @@ class State(Protocol):
 
     def load(self, data: bytes) -> None:
         """Become the state that ``save`` returned, on this node or another."""
+        if data:
+            raise NotImplementedError(f"{type(self).__name__} needs a method load(self, data)")
 
 
 class Failure:
@@ -86,16 +92,41 @@ class StateFile(StateMachine):
     """A ``State`` with its file."""
 
     def __init__(self, directory: Path, state: State) -> None:
-        """Load what was saved there. Raises StateError if that is damaged, or OSError."""
+        """Load what was saved there. Raises StateError if that is damaged, OSError, or what ``state`` does."""
         self._path = directory / "state"
         self._state = state
-        self.lock = threading.Lock()  # held to look at the state, or to change it
+        self._lock = threading.Lock()
+        self._holder: int | None = None  # the thread that has the lock
         self.position = Snapshot(0, 0, Membership(), 0)
         self._protocol, self._parts = 1, Parts()
         if self._path.exists():
             saved = _decode(self._path.read_bytes())
             self.position = saved.position
             self._load(saved)
+        else:
+            state.load(self._saved())  # or a bug in them would end all nodes at their first save
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """To look at the state, or to change it."""
+        with self._lock:
+            self._holder = threading.get_ident()
+            try:
+                yield
+            finally:
+                self._holder = None
+
+    def check_not_held(self) -> None:
+        """Raise RuntimeError if this thread would wait for itself."""
+        if self._holder == threading.get_ident():
+            raise RuntimeError("a Replica can't be called from its State, or from within read")
+
+    def _saved(self) -> bytes:
+        with self.held():
+            data = self._state.save()
+        if not isinstance(data, bytes | bytearray):
+            raise TypeError(f"State.save has to return bytes, not {type(data).__name__}")
+        return bytes(data)
 
     def _load(self, saved: _Saved) -> None:
         self._state.load(saved.data)
@@ -112,7 +143,7 @@ class StateFile(StateMachine):
     def apply(self, entries: Sequence[Entry]) -> list[object]:
         results: list[object] = []
         until_s = time.monotonic() + APPLY_S_MAX
-        with self.lock:
+        with self.held():
             for entry in entries:
                 if results and time.monotonic() > until_s:
                     break
@@ -121,6 +152,7 @@ class StateFile(StateMachine):
                     try:
                         result = self._state.apply(entry.data)
                     except Exception as error:  # noqa: BLE001  # for the caller of propose
+                        log.info("State.apply raised %r index=%d", error, entry.index)
                         result = Failure(error)
                 elif entry.kind is EntryKind.PROTOCOL:
                     if int(entry.data) > PROTOCOL:
@@ -132,11 +164,7 @@ class StateFile(StateMachine):
         return results
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
-        with self.lock:
-            data = self._state.save()
-        if not isinstance(data, bytes | bytearray):
-            raise TypeError(f"State.save has to return bytes, not {type(data).__name__}")
-        protocol, parts = self._protocol, self._parts.saved()
+        data, protocol, parts = self._saved(), self._protocol, self._parts.saved()
 
         def save() -> None:
             new = self._path.with_suffix(".new")
@@ -163,7 +191,7 @@ class StateFile(StateMachine):
     def install(self, data: bytes) -> None:
         """Make the file at ``received_path`` this node's, and its state this one."""
         self._replace_with(self.received_path)
-        with self.lock:
+        with self.held():
             self._load(_decode(data))
 
 

@@ -140,7 +140,7 @@ class Cluster(Generic[S]):
         self.network = Network()
         self.replicas: dict[int, Replica] = {}  # those that run
         self.states: dict[int, S] = {}  # of the same; look at one within ``Replica.read``
-        self._size = size
+        self._numbers: set[int] = set()  # of all that have run
         with ExitStack() as undo:
             self._directory = Path(undo.enter_context(TemporaryDirectory(prefix="raft-")))
             undo.callback(self._close_all)
@@ -152,7 +152,7 @@ class Cluster(Generic[S]):
             self._undo = undo.pop_all()
 
     def _votes_with_all(self, replica: Replica) -> bool:
-        return replica.status().voters == self._size and replica.read(lambda: True)
+        return replica.status().voters == len(self._numbers) and replica.read(lambda: True)
 
     def start(self, number: int) -> Replica:
         """Start a node that was stopped or has crashed, with a new state and its old directory."""
@@ -165,6 +165,7 @@ class Cluster(Generic[S]):
             transport=self.network.host(host),
         )
         self.states[number] = state
+        self._numbers.add(number)
         return replica
 
     def stop(self, number: int) -> None:
@@ -179,8 +180,10 @@ class Cluster(Generic[S]):
 
     def isolate(self, *numbers: int) -> None:
         """Cut these nodes off from all others, until ``heal``."""
+        if unknown := set(numbers) - self._numbers:
+            raise ValueError(f"there is no node {min(unknown)}")
         for number in numbers:
-            for other in set(range(self._size)).difference(numbers):
+            for other in self._numbers.difference(numbers):
                 self.network.cut(_host(number), _host(other))
 
     def heal(self) -> None:

@@ -107,7 +107,7 @@ class Trust:
             return answer
         if known and answer.number:
             for secret in known:
-                if hmac.compare_digest(answer.proof, _proof(secret, "listener", hello, answer)):
+                if _is_same(answer.proof, _proof(secret, "listener", hello, answer)):
                     proof = _proof(secret, "caller", hello, answer)
                     sock.sendall(encode_handshake(replace(hello, proof=proof)))
                     return replace(answer, is_proved=secret == known[0])
@@ -146,8 +146,7 @@ class Trust:
         sock.sendall(encode_handshake(answer))
         reply = receive_handshake(sock, timeout_s)
         if isinstance(reply, Hello) and any(
-            hmac.compare_digest(reply.proof, _proof(secret, "caller", hello, answer))
-            for secret in known
+            _is_same(reply.proof, _proof(secret, "caller", hello, answer)) for secret in known
         ):
             return True
         if self.is_required():
@@ -159,3 +158,8 @@ def _proof(secret: bytes, side: str, hello: Hello, answer: Hello) -> str:
     """What only somebody who knows the secret can say, and only in this handshake."""
     told = (side, hello.number, answer.number, *hello.ids, hello.boot_id, answer.boot_id)
     return hmac.digest(secret, " ".join(told).encode(), "sha256").hex()
+
+
+def _is_same(told: str, proof: str) -> bool:
+    """As bytes: ``compare_digest`` raises an error for a text that is not ASCII."""
+    return hmac.compare_digest(told.encode(), proof.encode())

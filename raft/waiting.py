@@ -21,18 +21,8 @@ class Pending:
     """
 
     __slots__ = (
-        *("basis", "blind", "cluster_ms", "commands", "deadline_s", "error", "keeps_place"),
-        *(
-            "last",
-            "may_follow",
-            "needs_stamp",
-            "next",
-            "on_done",
-            "results",
-            "term",
-            "ticket",
-            "was_held",
-        ),
+        *("basis", "blind", "cluster_ms", "commands", "deadline_s", "error", "keeps_place", "last"),
+        *("may_follow", "needs_stamp", "next", "on_done", "results", "term", "ticket", "was_held"),
     )
 
     def __init__(
@@ -50,7 +40,7 @@ class Pending:
         self.term = term
         self.deadline_s = deadline_s
         self.on_done = on_done
-        self.commands = commands
+        self.commands = commands  # one for each entry: parts take the place of long ones
         # Whether another node may lead, or take over meanwhile. Else this is for one leadership.
         self.may_follow = may_follow
         # A write lacks the time, or a read wants the log to say first what time it is.

@@ -18,7 +18,7 @@ from typing import Final
 from kvstore.service.service import Service
 from kvstore.state.past import Base
 from raft.disk_health import DISK_WARNING_BYTES
-from raft.kept_log import kept_parts
+from raft.kept_log import kept_stretches
 
 log = logging.getLogger(__name__)
 
@@ -41,13 +41,13 @@ def remove_old(service: Service, backups: Sequence[Base]) -> None:
     oldest = min(backups, key=lambda base: base.unix_ms, default=None)
     before = (base for base in backups if base.unix_ms <= oldest_ms)
     needed = max(before, key=lambda base: base.unix_ms, default=oldest)
-    for part in kept_parts(settings.data_dir):
-        is_needed = needed is not None and part.end > needed.applied_index + 1
+    for stretch in kept_stretches(settings.data_dir):
+        is_needed = needed is not None and stretch.end > needed.applied_index + 1
         # The date of a file is from this host's clock, which may have been wrong.
-        written_ms = min([part.written_ms(), *([needed.unix_ms] if needed else [])])
+        written_ms = min([stretch.written_ms(), *([needed.unix_ms] if needed else [])])
         if is_needed or written_ms >= oldest_ms:
             return
-        part.path.unlink(missing_ok=True)
+        stretch.path.unlink(missing_ok=True)
 
 
 class KeptLog:
@@ -84,7 +84,7 @@ class KeptLog:
 
     def _cut(self) -> bool:
         """Whether there was no room for all of it."""
-        kept = [part.path for part in kept_parts(self._settings.data_dir)]
+        kept = [stretch.path for stretch in kept_stretches(self._settings.data_dir)]
         sizes = [path.stat().st_size for path in kept]
         size_bytes = sum(sizes)
         free_bytes = shutil.disk_usage(self._settings.data_dir).free

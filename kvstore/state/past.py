@@ -30,8 +30,8 @@ from raft.kept_log import (
     MemberLog,
     committed,
     member_log,
-    parts_after,
-    read_part,
+    read_stretch,
+    stretches_after,
     term_at,
 )
 from raft.membership import MemberId, Membership
@@ -101,13 +101,13 @@ class Past(NamedTuple):
         for index, unix_ms, _ in self.bases:
             if index <= reached:
                 continue  # it is within the last span
-            reached, part = index, None
-            for part in parts_after(self.logs, index):
-                reached = part.end - 1
+            reached, stretch = index, None
+            for stretch in stretches_after(self.logs, index):
+                reached = stretch.end - 1
             if reached == last_index:
                 spans.append(Span(unix_ms, self.end_ms))
-            elif part is not None:
-                spans.append(Span(unix_ms, part.written_ms()))
+            elif stretch is not None:
+                spans.append(Span(unix_ms, stretch.written_ms()))
         return spans
 
     def base_of(self, unix_ms: int) -> Base | None:
@@ -131,8 +131,8 @@ class Replay:
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
         """Apply the log to the base. Raises GapError, ValueError, NewerProgramNeededError, OSError."""
-        for part in parts_after(self._past.logs, self._base.applied_index):
-            entries = read_part(part)
+        for stretch in stretches_after(self._past.logs, self._base.applied_index):
+            entries = read_stretch(stretch)
             for at, entry in enumerate(entries):
                 joined = store.parts.joined(entry, restamped)
                 moment_ms = _moment_of(joined, store)
@@ -234,7 +234,7 @@ def find_pasts(
             log = member_log(path.parent)
             if log is None or not identity.cluster_id:
                 continue
-            its_end_ms = max((part.written_ms() for part in log.parts[-1:]), default=0)
+            its_end_ms = max((stretch.written_ms() for stretch in log.stretches[-1:]), default=0)
         except (DataDirError, OSError) as error:
             complain(f"{path.parent} is left out: {getattr(error, 'reason', None) or error}")
             continue
@@ -358,8 +358,8 @@ def last_backups(places: Sequence[Path], unix_ms: int) -> list[Path]:
 
 def _founding(logs: Sequence[MemberLog]) -> Iterator[Base]:
     """The state before the first entry, if some log still begins there."""
-    for part in parts_after(logs, 0):
-        for entry in read_part(part):
+    for stretch in stretches_after(logs, 0):
+        for entry in read_stretch(stretch):
             if entry.kind is EntryKind.COMMAND:
                 yield Base(0, stamp_of(entry.data))
                 return

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.node.kept_log import ROOM_BYTES, KeptLog, remove_old
 from kvstore.state.past import Base
-from raft.kept_log import kept_parts
+from raft.kept_log import kept_stretches
 
 NOW_S = 1_700_000_000
 SIZE_BYTES = 1000
@@ -112,8 +112,8 @@ def test_kept_log_when_a_segment_goes_during_the_look_then_that_is_no_trouble(
     keeper: Keeper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread removes what is too old."""
-    parts = kept_parts(keeper.directory)
-    monkeypatch.setattr("kvstore.node.kept_log.kept_parts", lambda _: parts)
-    parts[0].path.unlink()
+    stretches = kept_stretches(keeper.directory)
+    monkeypatch.setattr("kvstore.node.kept_log.kept_stretches", lambda _: stretches)
+    stretches[0].path.unlink()
     KeptLog(keeper.service).look()
     assert not [call for call in keeper.service.troubles.note.mock_calls if call.args[1]]

@@ -1178,8 +1178,8 @@ MUTANTS: Final = (
         "long-command-at-its-first-time",
         "a long write says when it set out, so its key ends too early",
         "raft/long_writes.py",
-        "            pending.commands, pending.needs_stamp = rest, True  # it will be later by then\n",
-        "            pending.commands = rest\n",
+        "        pending.commands, pending.needs_stamp = rest, True  # it will be later by then\n",
+        "        pending.commands = rest\n",
         seed=0,
     ),
     Mutant(
@@ -1190,6 +1190,14 @@ MUTANTS: Final = (
         "BusyError(text)",
         "tests/raft/test_long_writes.py::test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth",
         seed=0,
+    ),
+    Mutant(
+        "long-write-of-a-caller-who-is-gone",
+        "a long write goes on under the next leader, and overwrites what its client has written since",
+        "raft/callers.py",
+        "        for pending in self._long_writes.take_all():\n",
+        "        for pending in ():\n",
+        "tests/raft/test_long_writes.py::test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes",
     ),
     Mutant(
         "parts-before-all-know-them",

@@ -116,11 +116,28 @@ def test_members_are_changed_at_any_node(cluster: Cluster[Counter]) -> None:
     new = cluster.start(3)
 
     follower.add_member("node3:1")
-    assert new.wait_for_leader(60.0)
+    assert new.status().is_voter
     assert new.propose(b"1") == 1
-    eventually(lambda: new.status().voters == 4, "it votes")
     follower.remove_member("node3")
 
     eventually(lambda: new.status().voters == 3, "it has heard of that")
     with pytest.raises(raft.NoLeaderError, match="was removed"):
         eventually(lambda: new.read(bool), "it knows that this is committed")
+    assert "was removed" in new.status().trouble
+
+
+@pytest.mark.slow
+def test_leader_that_is_removed_hands_over() -> None:
+    """The others would wait for longer than the test does."""
+    with Cluster(Counter, config=raft.NodeConfig(0.1, 3000.0, 4000.0)) as cluster:
+        leader = cluster.leader()
+
+        cluster.replicas[(leader + 1) % 3].remove_member(f"node{leader}")
+
+        assert cluster.leader() != leader
+
+
+def test_node_that_never_ran_can_not_be_isolated(cluster: Cluster[Counter]) -> None:
+    """The test would pass without any partition."""
+    with pytest.raises(ValueError, match="no node 3"):
+        cluster.isolate(3)

@@ -19,6 +19,7 @@ from raft.messages import (
     Room,
     SnapshotOutcome,
     SnapshotReply,
+    TimeoutNow,
     VoteReply,
     VoteRequest,
 )
@@ -417,6 +418,7 @@ def test_leader_that_removes_itself_steps_down_when_that_is_committed() -> None:
     acknowledge(core, "b", "c")
 
     assert (core.role, core.leader_id, core.is_removed) == (Role.FOLLOWER, None, True)
+    assert flush(core) == [TimeoutNow("a", "b", core.term)], "its heir need not wait"
     tick(core, CONFIG.election_ticks_max * 3)
     assert flush(core) == []
 

@@ -20,7 +20,7 @@ from hypothesis.stateful import (
 from raft import disk_log
 from raft.disk_log import Recovered, ReplicationLog
 from raft.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState
-from raft.kept_log import member_log, parts_after, read_part
+from raft.kept_log import member_log, read_stretch, stretches_after
 from tests.raft.support.log_files import IDENTITY, PowerLossDisk, entry, segments
 
 
@@ -226,8 +226,8 @@ class LogMachine(RuleBasedStateMachine):
         if self.keep_dropped and (log := member_log(self.directory)):
             whole = self.dropped + self.model
             start = whole[0].index - 1 if whole else self.last
-            parts = parts_after([log], start)
-            assert [entry for part in parts for entry in read_part(part)] == whole
+            parts = stretches_after([log], start)
+            assert [entry for part in parts for entry in read_stretch(part)] == whole
             assert log.last[1] == self.last
 
     def teardown(self) -> None:

@@ -12,10 +12,10 @@ from raft.entries import Entry, HardState
 from raft.kept_log import (
     MemberLog,
     first_without_gap,
-    kept_parts,
+    kept_stretches,
     member_log,
-    parts_after,
-    read_part,
+    read_stretch,
+    stretches_after,
 )
 from tests.raft.support.log_files import VOTE, entries, flip, open_log
 
@@ -29,11 +29,11 @@ def found(directory: Path) -> MemberLog:
 
 
 def read(logs: Sequence[MemberLog], index: int) -> list[Entry]:
-    return [entry for part in parts_after(logs, index) for entry in read_part(part)]
+    return [entry for stretch in stretches_after(logs, index) for entry in read_stretch(stretch)]
 
 
 def last_without_gap(logs: Sequence[MemberLog], index: int) -> int:
-    return max(part.end for part in parts_after(logs, index)) - 1
+    return max(stretch.end for stretch in stretches_after(logs, index)) - 1
 
 
 def test_drop_when_the_dropped_is_kept_then_the_whole_log_can_be_read(tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ def test_drop_when_the_dropped_is_kept_then_the_whole_log_can_be_read(tmp_path: 
     with open_log(tmp_path, segment_bytes_max=SMALL) as log:
         assert log.first_index == first
         log.drop_before(30)  # now the dropped is removed
-        assert max(part.end for part in kept_parts(tmp_path)) == first < log.first_index
+        assert max(stretch.end for stretch in kept_stretches(tmp_path)) == first < log.first_index
         assert first_without_gap(tmp_path) == log.first_index
 
     assert last_without_gap([found(tmp_path)], 0) == first - 1
@@ -122,7 +122,7 @@ def test_entries_when_a_kept_segment_is_damaged_then_refuses(tmp_path: Path) -> 
             log.append(None, entries(index, index))
         log.drop_before(20)
     logs = [found(tmp_path)]
-    flip(logs[0].parts[1].path, 150)
+    flip(logs[0].stretches[1].path, 150)
 
     with pytest.raises(CorruptLogError):
         read(logs, 0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import json
 import re
 import shutil
 import signal
@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -21,7 +22,7 @@ from tests.raft.support.root import ROOT
 from tests.raft.support.waits import eventually
 
 README = (ROOT / "raft" / "README.md").read_text()
-COUNTER, WITH_TLS, USERS_TEST = re.findall(
+COUNTER, ONCE, WITH_TLS, USERS_TEST = re.findall(
     r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL
 )
 
@@ -123,7 +124,7 @@ def test_readme_certificates_let_nodes_talk(
     addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
 
     def start(address: str, more: str = "") -> raft.Replica:
-        names: dict[str, Any] = {"raft": raft, "os": os, "Path": Path, "state": Keys()}
+        names: dict[str, Any] = {"raft": raft, "state": Keys()}
         code = WITH_TLS.replace('"10.0.0.1:7001"', f"{address!r}{more}")
         exec(code.replace('"data"', repr(address)), names)
         return cast("raft.Replica", names["replica"])
@@ -133,3 +134,13 @@ def test_readme_certificates_let_nodes_talk(
         assert second.wait_for_leader(60.0)
         assert second.propose(b"INCR n") == 1
         assert "certificate" not in second.status().trouble
+
+
+def test_readme_command_that_comes_again_counts_once() -> None:
+    names: dict[str, Any] = {"json": json}
+    exec(ONCE, names)
+    state = SimpleNamespace(value=0, last={})
+
+    commands = [b'["a", 1, 5]', b'["b", 1, 1]', b'["a", 1, 5]', b'["a", 2, 5]']
+
+    assert [names["apply"](state, command) for command in commands] == [5, 6, 5, 11]

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from queue import SimpleQueue
+from random import Random
 
 import pytest
 
 from raft import parts
 from raft.entries import AgreedProtocol, EntryKind
-from raft.errors import BusyError, NotLeaderError, OutcomeUnknownError
+from raft.errors import AskAgainError, BusyError, NotLeaderError, OutcomeUnknownError
 from raft.long_writes import LongWrites
 from raft.ready import RaftConfig
 from raft.version import PROTOCOL
-from raft.waiting import Pending
+from raft.waiting import Pending, ended
 from tests.raft.support.keys import command
 from tests.raft.support.trio import ENDLESS, Server, Trio
 from tests.raft.support.waits import PATIENCE_S, eventually
@@ -45,8 +46,8 @@ class Write:
         def has_come_so_far() -> bool:
             return sum(server.machine.parts.progress().values()) >= wanted_bytes
 
-        def move(now_s: float) -> Sequence[Pending]:
-            return () if has_come_so_far() else LongWrites.move(writes, now_s)
+        def move() -> Sequence[Pending]:
+            return () if has_come_so_far() else LongWrites.move(writes)
 
         writes.move = move  # type: ignore[method-assign]
         server.node.propose_later(commands, self._done.put, may_follow=True)
@@ -76,9 +77,9 @@ def test_long_commands_reach_all_states_in_short_entries(
         commands, done.put, may_follow=True, keeps_place=keeps_place
     )
 
-    ended = done.get(timeout=PATIENCE_S)
-    assert (ended.error, ended.results) == (None, [1, "OK", 2, "OK"])
-    trio.await_applied(ended.last)
+    write = done.get(timeout=PATIENCE_S)
+    assert (write.error, write.results) == (None, [1, "OK", 2, "OK"])
+    trio.await_applied(write.last)
     for server in trio.servers:
         assert (server.holds("long"), server.holds("b")) == (VALUE.encode(), VALUE[::-1].encode())
         assert max(size for _, size in kinds_and_sizes(server)) < 300_000
@@ -97,16 +98,34 @@ def test_long_command_is_one_entry_until_all_members_know_parts(
     eventually(lambda: kinds_and_sizes(trio.servers[1])[-1] == whole, "it is on the disk")
 
 
-def test_long_write_lets_others_pass_and_goes_on_under_the_next_leader(trio: Trio) -> None:
+def test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes(
+    trio: Trio,
+) -> None:
+    """The caller may have given up, and written something newer. If not, the old parts take no room."""
     leader, follower, _ = trio.servers
     write = Write(follower, [LONG])
     assert follower.node.propose([command("INCR", "n")], may_follow=True).results == [1]
 
-    leader.stop()
+    leader.node.transfer_leadership()
 
-    assert write.go_on().results == ["OK"]
-    assert follower.holds("long") == VALUE.encode()
-    assert sum(size for _, size in kinds_and_sizes(follower)) < 1.3 * len(LONG), "not once more"
+    assert isinstance(write.go_on().error, AskAgainError)
+    assert follower.holds("long") is None
+    assert follower.node.propose([LONG], may_follow=True).results == ["OK"]
+    assert follower.machine.parts.saved() == []
+
+
+def test_long_writes_fail_together_when_a_part_is_not_confirmed_in_time() -> None:
+    """Or each would wait for as long as all before it, and be done when nobody expects it any more."""
+    sent: list[Pending] = []
+    writes = LongWrites(ENDLESS.in_ticks(), Random(1), sent.append, lambda size_bytes: 0.0)
+    for _ in range(3):
+        writes.add(Pending(1, 0.0, lambda _: None, [LONG]))
+    assert not writes.move()
+
+    ended([*sent], OutcomeUnknownError("late"))[0].finish()
+
+    assert [type(pending.error) for pending in writes.move()] == [BusyError] * 3
+    assert len(sent) == 1
 
 
 def test_long_write_that_may_not_follow_is_refused_at_a_follower(trio: Trio) -> None:
@@ -152,7 +171,7 @@ def test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth(
     """Its node may be dead. If other commands of the write are done, it is not "refused"."""
     leader, follower, _ = trio.servers
     write = Write(follower, commands, parts_count)
-    follower.driver.callers._long_writes.move = lambda now_s: ()  # type: ignore[method-assign]
+    follower.driver.callers._long_writes.move = lambda: ()  # type: ignore[method-assign]
     writes = leader.driver.callers._long_writes
     config: RaftConfig = writes._config
 

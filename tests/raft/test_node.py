@@ -219,7 +219,7 @@ def test_propose_when_the_leader_is_cut_off_then_the_outcome_is_unknown(
 # ---- Death -------------------------------------------------------------------------------------
 
 
-def test_client_thread_that_meets_a_bug_of_the_node_takes_the_process_with_it(
+def test_client_thread_that_meets_a_bug_of_the_node_tells_the_program(
     tmp_path: Path,
 ) -> None:
     """An assertion that fails means a damaged core, whichever thread finds out."""
@@ -240,7 +240,7 @@ def test_client_thread_that_meets_a_bug_of_the_node_takes_the_process_with_it(
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("during", ["apply", "append", "upkeep"])
-def test_thread_that_dies_then_takes_the_process_with_it(tmp_path: Path, during: str) -> None:
+def test_thread_that_dies_tells_the_program(tmp_path: Path, during: str) -> None:
     """A node that lives on without one of its threads, or without its disk, harms the cluster."""
     trio = Trio(tmp_path, QUICK, count=1).start()
     server = trio.leader()

@@ -159,7 +159,7 @@ def test_start_when_the_port_is_taken_then_it_can_be_tried_again(place: Place) -
 def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its other threads would find the log closed, and end the process."""
+    """Its other threads would find the log closed, and fail."""
     start, before = threading.Thread.start, set(threading.enumerate())
 
     def start_most(thread: threading.Thread) -> None:
@@ -186,6 +186,29 @@ def test_command_when_the_state_refuses_it_then_its_caller_gets_the_exception(pl
 
     assert replica.propose(b"b") == 2
     assert words.all == ["a", "b"]
+
+
+def test_call_from_within_a_read_is_refused_instead_of_waiting_for_itself(place: Place) -> None:
+    replica, _ = place.founded()
+
+    for call in (lambda: replica.propose(b"a"), lambda: replica.read(bool)):
+        with pytest.raises(RuntimeError, match="from within read"):
+            replica.read(call)
+
+    assert replica.propose(b"b") == 1
+
+
+@pytest.mark.parametrize(
+    ("saved", "error", "words"),
+    [(b"0", NotImplementedError, "needs a method load"), ("0", TypeError, "has to return bytes")],
+)
+def test_state_that_could_not_be_saved_and_loaded_is_refused_at_the_start(
+    tmp_path: Path, saved: object, error: type[Exception], words: str
+) -> None:
+    faulty = type("Faulty", (raft.State,), {"save": lambda self: saved})
+
+    with pytest.raises(error, match=words):
+        raft.Replica(tmp_path, faulty(), "127.0.0.1:1")
 
 
 def test_new_node_when_nobody_has_let_it_in_then_it_says_what_is_missing(place: Place) -> None:
@@ -262,7 +285,7 @@ def test_saved_state_when_a_byte_of_it_is_wrong_then_it_is_refused(tmp_path: Pat
 def test_received_state_when_the_disk_is_full_then_it_is_refused_and_the_present_one_stays(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``finish`` may fail: the leader sends the state again. To fail in ``install`` ends the process."""
+    """``finish`` may fail: the leader sends the state again. To fail in ``install`` ends the node."""
     other, words = Words(), Words()
     other.apply(b"new")
     for name in ("sender", "receiver"):
@@ -300,11 +323,22 @@ def test_node_with_another_secret_is_not_let_in(place: Place, secret: str) -> No
     first, _ = place.founded(secret="ours")
     stranger, _ = place.start(1, secret=secret)
 
-    with pytest.raises(raft.BusyError, match="another cluster secret"):
+    with pytest.raises(ValueError, match="another cluster secret"):
         first.add_member(place.addresses[1])
 
     assert len(first.status().members) == 1
     assert stranger.wait_for_leader(0.0) is None
+
+
+def test_node_of_another_cluster_is_not_let_in(place: Place) -> None:
+    """Most likely it has lost its directory, and was started as at the very first time."""
+    first, _ = place.founded()
+    place.start(1, found=True)
+
+    with pytest.raises(ValueError, match="founded a cluster by mistake"):
+        first.add_member(place.addresses[1])
+
+    assert len(first.status().members) == 1
 
 
 @pytest.mark.parametrize("known", [(), (b"other",)])
@@ -410,6 +444,32 @@ def test_fault_ends_the_node_and_not_the_process(
     eventually(lambda: not set(threading.enumerate()) - before, "its threads have ended")
     again, words = place.founded()
     assert again.read(lambda: words.all) == (["a", "b"] if where == "apply" else ["a"])
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_fault_while_the_node_is_closed_leaves_no_thread(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would wait for the command that is being applied."""
+    before, is_applying = set(threading.enumerate()), threading.Event()
+    replica, words = place.founded()
+    node = replica._node
+    assert node is not None
+
+    def fail(command: bytes) -> None:
+        is_applying.set()
+        eventually(lambda: node.driver.stopping, "it is being closed")
+        raise SystemExit("broken")
+
+    monkeypatch.setattr(words, "apply", fail)
+    node.propose_later([b"a"], lambda _: None)
+    is_applying.wait()
+
+    replica.close()
+
+    eventually(lambda: place.failures, "the program is called back").clear()
+    eventually(lambda: not set(threading.enumerate()) - before, "its threads have ended")
 
 
 def test_saved_state_of_a_later_protocol_is_refused_with_its_number(

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raft.frames import Hello
-from raft.handshake import receive_handshake
+from raft.frames import FrameType, Hello, encode_handshake, encode_text
+from raft.handshake import NO_CLUSTER, receive_handshake, receive_text
+from raft.members import UNKNOWN_ID
 from raft.membership import Identity
 from raft.messages import FIRST_PROGRAM
 from raft.questions import ask
@@ -139,3 +140,31 @@ def test_question_when_the_asker_knows_the_secret_then_it_is_answered(peers: Pee
     with pytest.raises(StrangerError):
         question(TWO)
     assert asked == [b"who?"]
+
+
+def test_question_after_a_handshake_that_only_asked_who_listens_is_not_answered(
+    peers: Peers,
+) -> None:
+    """A member makes such a handshake with whoever is at a new address. That one could pass it on."""
+    listener = peers.listener(Recorder(NODE_B), trust=trust(ONE))
+    listener.on_question = lambda question: b"done"
+    hello = Hello(NO_CLUSTER, NODE_A.member_id, UNKNOWN_ID, A, False, "a")
+    with socket.create_connection(listener.address) as sock:
+        trust(ONE).greet(sock, hello, 60.0)
+
+        with pytest.raises(ConnectionError):
+            sock.sendall(encode_text(FrameType.QUESTION, hello.ids, b"remove b"))
+            receive_text(sock, FrameType.ANSWER, 60.0)
+
+
+def test_proof_that_is_not_ascii_is_only_wrong() -> None:
+    """Any other error would end the node, and a stranger needs no secret for it."""
+    hello = Hello(CLUSTER, NODE_A.member_id, NODE_B.member_id, A, False, "a", number="1", proof="é")
+    for shake_hands in (
+        lambda sock: trust(ONE).greet(sock, hello, 60.0),
+        lambda sock: trust(ONE).answer(sock, hello, hello, 60.0),
+    ):
+        here, stranger = socket.socketpair()
+        with here, stranger, pytest.raises(StrangerError):
+            stranger.sendall(encode_handshake(hello))
+            shake_hands(here)

@@ -78,13 +78,13 @@ class KeysMachine(StateFile):
         return results
 
     def get(self, key: str) -> bytes | None:
-        with self.lock:
+        with self.held():
             return self.keys.values.get(key.encode())
 
     @property
     def state_hash(self) -> int:
         """Python's own hash will do, because all nodes of a test are in one process."""
-        with self.lock:
+        with self.held():
             return hash(frozenset(self.keys.values.items())) % (1 << 64)
 
     def hash_at(self, index: int) -> int | None:
