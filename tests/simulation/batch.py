@@ -29,7 +29,7 @@ from tests.support.program import ROOT
 
 CORE = [
     f"raft/{name}.py"
-    for name in ("core", "election_timer", "followers", "learners", "log", "membership", "reads")
+    for name in ("core", "election_timer", "leadership", "learners", "log", "membership", "reads")
 ]
 TRACED_CHUNK = 5  # histories that one process measures
 
@@ -45,11 +45,10 @@ UNREACHABLE = [
     # up.
     "if self.leader_id not in .None, sender.:|if message.prev_index >= base and",
     "if entry.index <= self.log.commit_index:|if reply.match_index > self.log.last_index or",
-    # The simulation has no large values, no signs of life but whole messages, and no disk that runs
-    # full.
-    "if self.needs_payload|def await_payload|def may_answer_at_once|def hear_bytes|def heir_with_room",
+    # The simulation has no signs of life but whole messages, and no disk that runs full.
+    "def may_answer_at_once|def hear_bytes|def heir_with_room",
     # Questions that only a real node asks, and bytes that are no membership.
-    "def new_id|def found_anew|def objection_to|def just_ended|except .TypeError, AttributeError",
+    "def new_id|def silent_ticks|def found_anew|def objection_to|def just_ended|except .TypeError, AttributeError",
 ]
 
 

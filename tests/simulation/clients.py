@@ -569,7 +569,7 @@ class Clients:
         self._probes = [Client(self, PROBES + i) for i in range(len(names))]
         for client, name in zip(self._probes, names, strict=True):
             client.home = name
-            wanted = self._wanted(None, "", b"SET last %b" % name.encode())
+            wanted = self._wanted(None, "", b"SET last at-%b" % name.encode())
             wanted.until_answered = True
             client.want(wanted)
 

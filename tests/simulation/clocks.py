@@ -130,7 +130,7 @@ class Clocks:
         """Tell the others the time, if it is due or if the wall clock was set."""
         cluster, clock = self._cluster, server.cluster_clock
         self.heed(server.core)
-        self._watch(server)
+        self.watch(server)
         server.clock_ticks += 1
         if server.clock_ticks < cluster.config.heartbeat_ticks and not clock.has_jumped():
             return
@@ -159,7 +159,7 @@ class Clocks:
 
     # ---- Compared with the true time ----
 
-    def _watch(self, server: SimServer) -> None:
+    def watch(self, server: SimServer) -> None:
         """Judge the time of a leader, which is the time that counts."""
         cluster, core = self._cluster, server.core
         if core.role is not Role.LEADER or core.term < self._term or cluster.has_level_1:

@@ -556,6 +556,7 @@ class SimCluster(World):
                 break
             results = server.results
             self.invariants.after_apply(server, entry)
+            self._follow_time(server)  # before anybody is answered, as ``raft/applier.py`` does
             self.service.on_applied(server, entry, results)
             server.callers.on_applied(entry, *applied)
         server.core.applied_to(server.applied_index)
@@ -601,6 +602,7 @@ class SimCluster(World):
         clock.agreed_offset_ms = server.store.agreement.clock_offset_ms
         if core.role is Role.LEADER and core.log.term_at(server.applied_index) == core.term:
             clock.lead(core.membership.voters)
+            self.clocks.watch(server)
 
     def _look_at_level(self, server: SimServer) -> None:
         """Halt a server that has just loaded a state which its program does not understand."""

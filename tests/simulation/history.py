@@ -31,6 +31,7 @@ from tests.raft.support.raft_servers import SimDisk, member
 from tests.simulation.cluster import SimCluster, SimServer
 from tests.simulation.invariants import Invariants
 from tests.simulation.ledger import Ledger
+from tests.simulation.transfers import size_bytes_of
 from tests.simulation.world import CALM
 from tests.support.stored_rows import rows_of
 
@@ -93,7 +94,7 @@ class History(SimCluster):
         self._wait(LEADER_TIMEOUTS, self._is_led, "no leader", under_way_ticks)
         self.clients.ask_each([server.name for server in self._present()])
         # There may be no majority without a follower that has to catch up first.
-        more_ticks = 2 * self._entries_behind()
+        more_ticks = 2 * (self._entries_behind() + self._chunks_to_come())
         self._wait(ANSWER_TIMEOUTS, lambda: self.clients.have_answers, "no answers", more_ticks)
         self.counts["lulls"] += 1
         self.counts["lulls of a mere majority"] += bool(self.away)
@@ -242,6 +243,12 @@ class History(SimCluster):
         # Logs match up to some entry and differ behind it, so equal entries can be counted.
         shared = [list(map(operator.eq, log, longest)).count(True) for log in logs]
         return len(longest) - min(shared)
+
+    def _chunks_to_come(self) -> int:
+        """The same for the chunks of a leader's state, if it lacks entries that such a server needs."""
+        behind = min(server.core.log.commit_index for server in self.servers.values())
+        senders = [each for each in self.leaders() if behind + 1 < each.core.log.first_index]
+        return sum(size_bytes_of(each.disk.state) // self.chunk_bytes for each in senders)
 
     # ---- Trials in the calm ----
 

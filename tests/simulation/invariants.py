@@ -46,6 +46,7 @@ from raft.messages import (
     ProposalReply,
     SnapshotOutcome,
     SnapshotReply,
+    TimeoutNow,
     VoteReply,
     VoteRequest,
 )
@@ -373,6 +374,7 @@ class Invariants:
 
     def before_step(self, server: Watched, message: Message) -> None:
         """A server is about to take in a message. Note what is needed to judge its answer."""
+        server.has_heard_leader |= isinstance(message, TimeoutNow)  # that one wants it to stand
         if isinstance(message, VoteRequest):
             mine = (server.log[-1].term, server.log[-1].index) if server.log else (0, 0)
             if (message.last_term, message.last_index) >= mine:

@@ -27,6 +27,11 @@ def _encode(state: SimState) -> bytes:
     return struct.pack(">I", zlib.crc32(body)) + body
 
 
+def size_bytes_of(state: SimState) -> int:
+    """How much has to be sent for it."""
+    return len(_encode(state))
+
+
 def _decode(data: bytes, entries: tuple[Entry, ...]) -> SimState:
     """The inverse of ``_encode``. Raises ValueError for bytes that are not a whole state."""
     crc, index, term, membership_index, length = _STATE_HEADER.unpack_from(data)
