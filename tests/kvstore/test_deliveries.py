@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvstore import sockets
 from kvstore.feeds import blocked_clients
 from kvstore.feeds import deliveries as feeds_deliveries
 from kvstore.feeds.deliveries import Delivery
@@ -17,7 +18,6 @@ from kvstore.server.listener import TCPServer
 from kvstore.service.clients import Client
 from kvstore.service.unread import UnreadElements
 from kvstore.version import PROGRAM
-from raft import sockets
 from raft.errors import OutcomeUnknownError
 from raft.sockets import Receiver
 from raft.waiting import Pending

@@ -17,12 +17,7 @@ from tests.support.prompt_node import PromptNode, Talk, client_of, serving
 class FollowingNode(PromptNode):
     """Hears of leaders as the test says."""
 
-    changes = 0
     leader: Member | None = None
-
-    @property
-    def leader_changes(self) -> int:
-        return self.changes
 
     def status(self) -> NodeStatus:
         return replace(super().status(), role=Role.FOLLOWER, leader=self.leader)
@@ -30,7 +25,7 @@ class FollowingNode(PromptNode):
     def hear_of(self, number: int) -> None:
         """This one leads now."""
         self.leader = Member(str(number), "", f"10.0.0.{number}", 6379, 16379, voter=True)
-        self.changes += 1
+        self.driver.leader_changes += 1
 
 
 @pytest.mark.slow
@@ -58,7 +53,7 @@ def test_listeners_when_another_node_leads_then_hear_it_as_from_a_sentinel(tmp_p
         node.hear_of(2)  # again, in another term: no news
         node.hear_of(3)
         hear("accounts 10.0.0.2 6379 10.0.0.3 6379")
-        node.changes += 1  # another one led for less than it takes to look
+        node.driver.leader_changes += 1  # another one led for less than it takes to look
         node.hear_of(3)
         hear("accounts 10.0.0.3 6379 10.0.0.3 6379")
 

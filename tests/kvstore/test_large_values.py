@@ -98,7 +98,7 @@ def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
         network.change(permutations(cluster.node_ids, 2), SLOW)
         assert cluster.primary() == first
         write("pieces", first)
-        cluster.heal()  # these links pass frames only as a whole
+        network.heal()  # these links pass frames only as a whole
         cluster.ask(first, "FAILOVER")
         write("whole", cluster.primary([second, third]))
         cluster.kill(first)
