@@ -113,7 +113,7 @@ MUTANTS: Final = (
         "        unheard = [v for v in self.membership.voters if v not in self._votes]\n"
         "        self._votes[unheard[0] if voter in self._votes and unheard else voter] = granted\n",
         "tests/raft/test_core.py::test_votes_are_counted_by_voter_not_by_message",
-        seed=9,
+        seed=1,
     ),
     Mutant(
         "pre-vote-without-log-check",
@@ -138,7 +138,7 @@ MUTANTS: Final = (
         "raft/election_timer.py",
         "self._rng.randint(low, high)",
         "low",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "timer-runs-on-after-a-vote",
@@ -146,7 +146,7 @@ MUTANTS: Final = (
         "raft/core.py",
         "                self._timer.put_off()\n",
         "",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "majority-enough-after-a-start",
@@ -188,7 +188,7 @@ MUTANTS: Final = (
         "        if not self.membership.has_quorum(self.leadership.answering):\n",
         "        if not self.membership:\n",
         "tests/raft/test_core_thesis.py::test_leader_that_no_majority_answers_steps_down_within_the_minimum_timeout",
-        seed=15,
+        seed=5,
     ),
     # ---- Replication ----
     Mutant(
@@ -198,7 +198,7 @@ MUTANTS: Final = (
         "        if index >= self.leadership.first_index:\n",
         "        if index > 0:\n",
         "tests/raft/test_core.py::test_leader_commits_only_entries_of_its_own_term_by_counting",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "own-copy-counted-too-early",
@@ -224,7 +224,7 @@ MUTANTS: Final = (
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
         "tests/raft/test_core.py::test_follower_commits_no_further_than_the_message_verified",
-        seed=15,
+        seed=2,
     ),
     Mutant(
         "match-goes-back",
@@ -242,7 +242,7 @@ MUTANTS: Final = (
         "        elif message.term < self.term:\n",
         "        elif message.term < self.term and not isinstance(message, AppendReply):\n",
         "tests/raft/test_core.py::test_replies_of_an_older_term_are_ignored",
-        seed=3,
+        seed=4,
     ),
     Mutant(
         "old-round-answered",
@@ -250,7 +250,7 @@ MUTANTS: Final = (
         "raft/core.py",
         "self.term, False, 0, 0)",
         'self.term, False, 0, getattr(message, "round", 0))',
-        seed=0,
+        seed=11,
     ),
     Mutant(
         "loss-not-noticed",
@@ -286,7 +286,7 @@ MUTANTS: Final = (
         "        return self._wanted_round\n",
         "        return self._wanted_round - 1\n",
         "tests/raft/test_core_thesis.py::test_read_waits_for_a_round_that_started_after_it_arrived",
-        seed=2,
+        seed=11,
     ),
     Mutant(
         "read-round-not-awaited",
@@ -294,7 +294,7 @@ MUTANTS: Final = (
         "raft/leadership.py",
         "        return self._majority([each.acked_round for each in self._voters], self.round)\n",
         "        return self.round\n",
-        seed=0,
+        seed=5,
     ),
     Mutant(
         "read-though-deposed",
@@ -311,7 +311,7 @@ MUTANTS: Final = (
         "        return self.is_enabled and self._clock() < self._wait_until_s\n",
         "        return False\n",
         "tests/raft/test_node.py::test_lease_when_a_new_leader_is_elected_then_it_waits_until_the_old_lease_has_run_out",
-        seed=10,
+        seed=14,
     ),
     Mutant(
         "lease-too-long",
@@ -354,7 +354,7 @@ MUTANTS: Final = (
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.membership_is_settled\n",
         "tests/raft/test_core_members.py::test_membership_does_not_change_before_an_entry_of_the_own_term_is_committed",
-        seed=0,
+        seed=4,
     ),
     Mutant(
         "members-changed-twice-at-once",
@@ -362,7 +362,7 @@ MUTANTS: Final = (
         "raft/core.py",
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.committed_in_own_term\n",
-        seed=3,
+        seed=1,
     ),
     Mutant(
         "members-not-rolled-back",
@@ -371,7 +371,7 @@ MUTANTS: Final = (
         "        self._memberships.truncate_from(index)\n        self._use_latest_membership()\n",
         "",
         "tests/raft/test_core_members.py::test_membership_is_rolled_back_when_its_entry_is_truncated",
-        seed=1,
+        seed=33,
     ),
     Mutant(
         "members-removed-too-early",
@@ -380,7 +380,7 @@ MUTANTS: Final = (
         "self._memberships.is_removed(self.log.commit_index)\n",
         "self._memberships.is_removed(self.log.last_index)\n",
         "tests/raft/test_core_members.py::test_leader_that_removes_itself_steps_down_when_that_is_committed",
-        seed=7,
+        seed=4,
     ),
     Mutant(
         "members-without-majority",
@@ -396,7 +396,7 @@ MUTANTS: Final = (
         "raft/leadership.py",
         "        if self._has_vote:\n            reached.append(own)\n",
         "        reached.append(own)\n",
-        seed=35,
+        seed=4,
     ),
     Mutant(
         "removed-leader-stays",
@@ -404,7 +404,7 @@ MUTANTS: Final = (
         "raft/core.py",
         "            if not self._has_vote and self.membership_is_settled:\n",
         "            if not self.membership.members:\n",
-        seed=35,
+        seed=25,
     ),
     Mutant(
         "removed-server-not-told",
@@ -412,7 +412,7 @@ MUTANTS: Final = (
         "raft/leadership.py",
         "        if self.term and self.membership.get(member_id) is None:\n",
         "        if not self.membership.members:\n",
-        seed=3,
+        seed=1,
     ),
     Mutant(
         "learner-votes",
@@ -437,7 +437,7 @@ MUTANTS: Final = (
         "raft/learners.py",
         "            return membership.without_member(member.member_id)\n",
         "            return None\n",
-        seed=14,
+        seed=4,
     ),
     Mutant(
         "member-sought-at-its-old-address",
@@ -544,7 +544,7 @@ MUTANTS: Final = (
         "            if crc32(payload) != payload_crc:\n",
         "            if len(payload) != length:\n",
         "tests/raft/test_disk_log_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
-        seed=181,
+        seed=84,
     ),
     Mutant(
         "log-damage-taken-for-a-tear",
@@ -603,7 +603,7 @@ MUTANTS: Final = (
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[0] == index and not state_hash:\n",
         "tests/raft/test_node.py::test_audit_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "audit-mixes-questions",
@@ -612,7 +612,7 @@ MUTANTS: Final = (
         "        if report.applied_index != index:\n"
         "            return []  # an answer to an older question\n",
         "",
-        seed=21,
+        seed=22,
     ),
     Mutant(
         "audit-without-a-majority",
@@ -620,7 +620,7 @@ MUTANTS: Final = (
         "raft/audit.py",
         "        if all(voter in self._answers for voter in membership.voters):\n",
         "        if self._answers:\n",
-        seed=3,
+        seed=1,
     ),
     Mutant(
         "audit-stops-the-leader-too",
@@ -891,7 +891,7 @@ MUTANTS: Final = (
         "index if is_level_1 else moment.revision + 1\n",
         "index\n",
         "tests/kvstore/test_agreement.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "revisions-repeat",
@@ -1044,7 +1044,7 @@ MUTANTS: Final = (
         '                    raise locals()["reply"]\n'
         "                if self.handover is not None and _changes",
         "tests/kvstore/test_store_model.py::test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone",
-        seed=5,
+        seed=1,
     ),
     Mutant(
         "readers-clock-in-an-entry",
@@ -1146,7 +1146,6 @@ MUTANTS: Final = (
         "        if offset == begun.received_bytes:\n",
         "        if offset <= begun.received_bytes:\n",
         "tests/raft/test_parts.py::test_part_counts_only_where_the_last_one_ended",
-        seed=0,
     ),
     Mutant(
         "end-without-its-parts",
@@ -1155,7 +1154,6 @@ MUTANTS: Final = (
         "        return begun is not None and begun.received_bytes == begun.size_bytes\n",
         "        return begun is not None\n",
         "tests/raft/test_parts.py::test_end_without_all_its_parts_does_nothing",
-        seed=0,
     ),
     Mutant(
         "end-within-a-batch",
@@ -1172,7 +1170,7 @@ MUTANTS: Final = (
         "        self.parts = store.parts.saved()\n",
         "        self.parts = []\n",
         "tests/kvstore/test_parts.py::test_state_that_is_saved_halfway_has_the_parts_until_their_end",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "long-command-at-its-first-time",
@@ -1180,7 +1178,7 @@ MUTANTS: Final = (
         "raft/long_writes.py",
         "        pending.commands, pending.needs_stamp = rest, True  # it will be later by then\n",
         "        pending.commands = rest\n",
-        seed=0,
+        "tests/raft/test_long_writes.py::test_long_command_gets_the_time_of_its_end",
     ),
     Mutant(
         "half-of-a-write-refused",
@@ -1189,7 +1187,6 @@ MUTANTS: Final = (
         "OutcomeUnknownError(text) if pending.results else BusyError(text)",
         "BusyError(text)",
         "tests/raft/test_long_writes.py::test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth",
-        seed=0,
     ),
     Mutant(
         "long-write-of-a-caller-who-is-gone",
@@ -1240,7 +1237,6 @@ MUTANTS: Final = (
         "if question is None or (reply.term, reply.number) != (question.term, question.number):",
         "if question is None:",
         "tests/raft/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
-        seed=8,
     ),
     Mutant(
         "question-that-was-sent-already",
@@ -1249,7 +1245,7 @@ MUTANTS: Final = (
         "        return self._number + 1\n",
         "        return self._number + (self._question is None)\n",
         "tests/raft/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
-        seed=6,
+        seed=13,
     ),
     # ---- Writes through any node ----
     Mutant(
@@ -1269,7 +1265,7 @@ MUTANTS: Final = (
         "        if number == taken + 1 and proposal.stream == stream:\n",
         "        if 0 < number <= taken + 1 and proposal.stream == stream:\n",
         "tests/raft/test_forwarding.py::test_leader_takes_each_number_once_and_in_order",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "proposal-for-another-leader-taken",
@@ -1278,7 +1274,7 @@ MUTANTS: Final = (
         "        if self._core.role is not Role.LEADER or proposal.term != self._core.term:\n",
         "        if self._core.role is not Role.LEADER or proposal.term > self._core.term:\n",
         "tests/raft/test_forwarding.py::test_leader_takes_only_what_is_for_its_own_term",
-        seed=0,
+        seed=78,
     ),
     Mutant(
         "stream-not-renewed",
@@ -1287,7 +1283,7 @@ MUTANTS: Final = (
         "            self._stream += 1\n",
         "            pass\n",
         "tests/raft/test_forwarding.py::test_parcel_when_its_link_breaks_then_it_is_taken_once",
-        seed=2,
+        seed=21,
     ),
     Mutant(
         "mark-of-another-taken",
@@ -1296,7 +1292,7 @@ MUTANTS: Final = (
         "                if entry.data.startswith(boot):\n",
         "                if entry.data:\n",
         "tests/raft/test_writes.py::test_parcel_when_another_mark_is_applied_then_it_is_still_on_its_way",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "simulated-life-not-forgotten",
@@ -1304,7 +1300,7 @@ MUTANTS: Final = (
         "tests/simulation/callers.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
-        seed=85,
+        seed=10,
     ),
     Mutant(
         "half-done-again",
@@ -1313,7 +1309,7 @@ MUTANTS: Final = (
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
         "tests/raft/test_writes.py::test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others",
-        seed=0,
+        seed=13,
     ),
     Mutant(
         "half-done-refused",
@@ -1330,7 +1326,7 @@ MUTANTS: Final = (
         '            pending.error = OutcomeUnknownError("another node\'s state has it, if it was done")\n',
         "            pending.error = RaftError()\n",
         "tests/raft/test_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "found-behind-newer",
@@ -1339,7 +1335,7 @@ MUTANTS: Final = (
         "        while position and self._placed[position - 1].term > term:\n",
         "        while position and self._placed[position - 1].term > term + 99:\n",
         "tests/raft/test_writes.py::test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered",
-        seed=19,
+        seed=4,
     ),
     Mutant(
         "time-of-the-first-try",
@@ -1355,7 +1351,7 @@ MUTANTS: Final = (
         "raft/callers.py",
         "        self.questions.clear()\n        self._begin_anew(self.reads.take())\n",
         "",
-        seed=0,
+        seed=2,
     ),
     Mutant(
         "result-of-anothers-entry",
@@ -1445,7 +1441,7 @@ MUTANTS: Final = (
         "            raise ExpiredKeysError\n",
         "            return True\n",
         "tests/kvstore/test_store.py::test_read_when_a_key_is_due_asks_for_a_stamp",
-        seed=2,
+        seed=7,
     ),
     Mutant(
         "expired-too-early",
@@ -1502,7 +1498,7 @@ MUTANTS: Final = (
         "        return int(self._steady() + self._ahead_ms)\n",
         "        return max(self._wall(), self._last_stamp_ms)\n",
         "tests/raft/test_clock.py::test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before",
-        seed=10,
+        seed=5,
     ),
     Mutant(
         "clock-believes-itself",
@@ -1527,7 +1523,7 @@ MUTANTS: Final = (
         "kvstore/protocol/commands.py",
         "    return command.level\n",
         "    return 1\n",
-        seed=7,
+        seed=3,
     ),
     Mutant(
         "level-of-a-state-not-checked",
@@ -1552,7 +1548,7 @@ MUTANTS: Final = (
         "        self._record_hash = _record_hash\n        self.hash = self.recompute_hash()\n",
         "        self._record_hash = _record_hash\n",
         "tests/kvstore/test_agreement.py::test_level_when_it_rises_then_the_hash_covers_the_older_keys_too",
-        seed=59,
+        seed=9,
     ),
     # ---- Replicas of other makers ----
     Mutant(
@@ -1593,7 +1589,7 @@ MUTANTS: Final = (
         "            self.send(server, message)\n"
         "        server.disk.write(ready.hard_state, ready.entries, ready.log_base)\n"
         "        server.unsynced = None\n",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "simulated-entry-not-written",
@@ -1627,15 +1623,15 @@ MUTANTS: Final = (
         '            server.installing = "a state received"\n',
         '            server.installing = "a state received"\n'
         "            server.core.answer_chunk(chunk, 0, SnapshotOutcome.INSTALLED)\n",
-        seed=0,
+        seed=1,
     ),
     Mutant(
         "simulated-state-acknowledged-for-another",
         "a simulated server installs one state, and acknowledges another leader's",
         "tests/simulation/cluster.py",
         "            if server.last_chunk.snapshot_id == chunk.snapshot_id:\n",
-        "            if chunk:\n",
-        seed=139,
+        "            server.last_chunk = chunk\n            if chunk:\n",
+        seed=26,
     ),
     Mutant(
         "simulated-log-emptied-too-early",
@@ -1646,6 +1642,6 @@ MUTANTS: Final = (
         "            server.core.restore(result.snapshot)\n"
         "            self.invariants.on_restore(server, result)\n"
         "            self.after(server)\n",
-        seed=0,
+        seed=1,
     ),
 )

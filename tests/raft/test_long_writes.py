@@ -86,6 +86,18 @@ def test_long_commands_reach_all_states_in_short_entries(
         assert server.machine.parts.saved() == []
 
 
+def test_long_command_gets_the_time_of_its_end(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What it said when it set out may be a minute old, and a key would end that much too early."""
+    leader = trio.servers[0]
+    monkeypatch.setattr(leader.machine, "stamped", lambda _, now_ms: b"SET at %d" % now_ms)
+    write = Write(leader, [LONG])
+    halfway_ms = leader.node.stamp_ms()
+
+    write.go_on()
+
+    assert int(leader.holds("at") or 0) >= halfway_ms
+
+
 def test_long_command_is_one_entry_until_all_members_know_parts(
     make_trio: Callable[..., Trio],
 ) -> None:

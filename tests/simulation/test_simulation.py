@@ -82,7 +82,7 @@ EXPECTED = {
     "sent: ProposalReply": 5000,
     "pipelined: NoSpaceError": 200,
     "pipelined: done": 10_000,
-    "pipelined: unknown": 1000,
+    "pipelined: unknown": 800,
     "pipelined: BusyError": 500,
     "long commands joined": 3000,
     "states saved halfway through a long command": 1500,
