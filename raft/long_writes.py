@@ -66,9 +66,8 @@ class LongWrites:
         self.waiting: deque[_LongWrite] = deque()
         self._sent: Pending | None = None  # the part that is under way
         self._has_ended = False  # that one; set without the lock
-        self._failed_ids: deque[int] = (
-            deque()
-        )  # of writes that left parts; added to without the lock
+        # Of failed writes whose parts are still kept. Ids are added without the lock.
+        self._failed_ids: deque[int] = deque()
         self._idle_ticks: dict[tuple[int, int], int] = {}  # by a write's id and its progress
 
     def add(self, pending: Pending) -> None:

@@ -32,7 +32,9 @@ from raft.questions import ask
 from raft.trust import StrangerError, Trust
 from raft.version import PARTS_PROTOCOL, PROTOCOL, VERSION
 
-UNKNOWN_ID: Final = "f" * 16  # of whoever listens at an address. Zeros would announce a question
+# Stands for whoever listens at an address. It must differ from ``NO_CLUSTER``: a handshake that is
+# addressed to that one entitles its caller to a question.
+UNKNOWN_ID: Final = "f" * 16
 _ERRORS: Final = {
     kind.__name__: kind for kind in (BusyError, NoSpaceError, OutcomeUnknownError, ValueError)
 }
@@ -113,17 +115,17 @@ class Members:
                     raise
                 time.sleep(TICK_S)
 
-    def _replace(self, member_id: str, by: Member | None) -> None:
-        """Put a member in the place of this one, if there is such a one."""
+    def _commit(self, member_id: str, newcomer: Member | None) -> None:
+        """Add the newcomer, which has this id; with None, remove the member that has it."""
         while True:
             members = self._settled()
-            if by is None:
+            if newcomer is None:
                 objection = members.objection_to_leaving(member_id)
                 changed = members.without_member(member_id)
             elif members.get(member_id) is not None:
                 return  # somebody else has just added it
             else:
-                objection, changed = members.objection_to(by), members.with_member(by)
+                objection, changed = members.objection_to(newcomer), members.with_member(newcomer)
             if objection:
                 raise ValueError(objection)
             try:
@@ -138,7 +140,7 @@ class Members:
         while not self._settled().is_voter(member_id) and time.monotonic() < until_s:
             link = self._node.driver.links.get(member_id)
             if link is not None and (refusal := link.last_error).startswith(REFUSED):
-                self._replace(member_id, None)
+                self._commit(member_id, None)
                 raise ValueError(
                     f"{address} is not let in, but {refusal}. If it has founded a cluster by mistake, "
                     "start it with an empty directory, and without found=True"
@@ -164,9 +166,9 @@ class Members:
                 "start it there, or with an empty directory"
             )
         if known is not None:
-            self._replace(known.member_id, None)
+            self._commit(known.member_id, None)
         newcomer = Member(hello.sender, hello.node_id, host, port, port, voter=False)
-        self._replace(newcomer.member_id, newcomer)
+        self._commit(newcomer.member_id, newcomer)
         return newcomer.member_id
 
     def _who_listens(self, there: Member) -> Hello:
@@ -189,4 +191,4 @@ class Members:
 
     def _remove(self, name: str) -> None:
         members = self._settled().members
-        self._replace(next((m.member_id for m in members if m.node_id == name), name), None)
+        self._commit(next((m.member_id for m in members if m.node_id == name), name), None)

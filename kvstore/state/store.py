@@ -126,9 +126,8 @@ class Agreement(NamedTuple):
         return 0 if self.level == 1 else crc32(text.encode())
 
 
-LEVEL_1: Final = Agreement(
-    FIRST_PROGRAM.level, FIRST_PROGRAM.version, 0
-)  # where every state begins
+# Where every state begins.
+LEVEL_1: Final = Agreement(FIRST_PROGRAM.level, FIRST_PROGRAM.version, 0)
 
 
 class Flush:
