@@ -82,6 +82,7 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
             base_port,
             options.data_dir,
             server_args,
+            witness=options.witness and options.action != "add",
             server_script=server_script,
             start_timeout_s=options.timeout,
         )
@@ -135,7 +136,7 @@ def _manage(manager: ClusterManager, options: argparse.Namespace) -> int:
             manager.start(report, progress)
         _monitor(manager)
     elif options.action == "add":
-        manager.add(options.node_id, options.learner, report, progress)
+        manager.add(options.node_id, options.learner, report, progress, witness=options.witness)
     elif options.action == "replace":
         manager.replace(options.node_id, report, progress)
     elif options.action == "restore" and not options.keys:
@@ -319,9 +320,10 @@ ACTIONS: Final = (
 )
 # The options that go with each action; True if the action needs the option.
 _OPTIONS: Final[Mapping[str, Mapping[str, bool]]] = {
+    "start": {"--witness": False},
     "status": {"--json": False, "--wait": False, "--watch": False, "--endpoints": False},
     "monitor": {"--endpoints": False},
-    "add": {"--node-id": True, "--learner": False},
+    "add": {"--node-id": True, "--learner": False, "--witness": False},
     "remove": {"--node-id": True, "--endpoints": False},
     "replace": {"--node-id": True},
     "failover": {"--to": False, "--endpoints": False},
@@ -344,7 +346,7 @@ Start three nodes on ports {BASE_PORT_DEFAULT} to {BASE_PORT_DEFAULT + NODES_DEF
 
 Run a cluster:
   start     Create the cluster, or start the nodes that are down. Returns when all nodes vote.
-            A higher --nodes than before adds nodes.
+            A higher --nodes than before adds nodes. With --witness the last new node is one.
   status    Show each node, what is wrong, and how many failures the cluster survives now.
   stop      Stop all nodes, the primary last. A node that takes longer than 10 s is killed.
   restart   Restart one node at a time while the others serve (rolling restart), the primary last.
@@ -353,8 +355,9 @@ Run a cluster:
             Ctrl-C ends the monitor; the nodes keep running.
 
 Change its nodes:
-  add       --node-id NAME [--learner]: start one more node on the next free port. Returns when it
-            votes, or for a learner when it has all data. If that fails, the node is removed again.
+  add       --node-id NAME [--learner | --witness]: start one more node on the next free port.
+            Returns when it votes, or for a learner when it has all data. If that fails, the node
+            is removed again.
   remove    --node-id NAME: remove a node for good. Its process ends. On this machine its data
             directory is renamed, not deleted.
   replace   --node-id NAME: after a node's disk or machine is lost, start a new node of the same
@@ -478,10 +481,16 @@ def _add_places(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_node_options(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("Options for add, remove and replace").add_argument
-    add("--node-id", metavar="NAME", help="The node to add, remove or replace.")
+    group = parser.add_argument_group("Options for single nodes")
+    group.add_argument("--node-id", metavar="NAME", help="The node to add, remove or replace.")
     learner = "With add: add a learner, which has all data but never votes."
+    add = group.add_mutually_exclusive_group().add_argument
     add("--learner", action="store_true", help=learner)
+    witness = (
+        "With add: add a witness, which votes and keeps the newest log, but has no data. With start: the "
+        "last new node is one."
+    )
+    add("--witness", action="store_true", help=witness)
 
 
 def _add_status_options(parser: argparse.ArgumentParser) -> None:

@@ -59,6 +59,7 @@ from kvstore.node.joining import (
     check_not_restored,
     enter_cluster,
     open_identity,
+    other_role,
 )
 from kvstore.node.secret import ProofRule, SecretFile, SecretFileError
 from kvstore.server.executor import answer_peer
@@ -87,9 +88,15 @@ from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.config import NodeConfig
 from raft.disk import DISK_FAULTS
-from raft.disk_format import CorruptLogError, DataDirError, DataDirLockedError, FilesGoneError
+from raft.disk_format import (
+    CorruptLogError,
+    DataDirError,
+    DataDirLockedError,
+    FilesGoneError,
+    RoleError,
+)
 from raft.disk_log import ReplicationLog
-from raft.errors import RaftError
+from raft.errors import RaftError, StateError
 from raft.founding import fit_log, open_log
 from raft.listener import PeerListener
 from raft.membership import Identity, new_id
@@ -98,6 +105,7 @@ from raft.node import RaftNode
 from raft.sockets import AddressError, AddressMissingError, PortTakenError
 from raft.tls import CertificateError, Certificates
 from raft.trust import Trust
+from raft.witness import WitnessMachine
 
 __all__ = ["KeyValueStore", "NodeInfo", "NodeRole", "ReplicationLog", "TCPServer", "main"]
 
@@ -120,7 +128,7 @@ SWITCH_S: Final = 0.0005
 # Why a node can't start. A process that has its port or directory will end some time; the rest
 # needs a person.
 IN_USE: Final = (PortTakenError, SocketTakenError, DataDirLockedError)
-CANT_START: Final = (JoinError, DataDirError, StateDbError, AddressError)
+CANT_START: Final = (JoinError, DataDirError, StateDbError, StateError, AddressError)
 
 
 def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = None) -> int:
@@ -239,7 +247,8 @@ class Server:
             else:
                 check_file("--restore-from", settings.restore_from)
         self._caller = Caller(identity, self._boot_id, self._trust)
-        if not (identity.cluster_id or settings.access_optional):
+        # A witness never reads in the log that proofs are needed.
+        if (settings.witness or not identity.cluster_id) and not settings.access_optional:
             self._proofs.demand()
         # The ports.
         self._clients = wait_for_host(lambda: TCPServer(settings.host, settings.port))
@@ -254,14 +263,15 @@ class Server:
         if not identity.cluster_id:
             identity = self._enter_cluster(identity)
             self._reopen_log()
-        machine = StoreMachine(self._state)
-        if fit_log(self._disk, machine.position):
+        machine = StoreMachine(self._state)  # that of a witness stays empty
+        replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
+        if fit_log(self._disk, replicated.position):
             self._reopen_log()
         self._node = RaftNode(
             node_config(settings),
             identity,
             self._disk,
-            machine,
+            replicated,
             self._peers,
             address=(settings.advertise_host, settings.advertise_peer_port),
             boot_id=self._boot_id,
@@ -290,9 +300,15 @@ class Server:
         settings = self._settings
         fsync = settings.fsync == "always"
         keep_dropped = settings.backup_log_s != 0
-        return open_log(
-            settings.data_dir, settings.log_bytes_max, fsync=fsync, keep_dropped=keep_dropped
-        )
+        try:
+            return open_log(
+                *(settings.data_dir, settings.log_bytes_max),
+                fsync=fsync,
+                keep_dropped=keep_dropped,
+                is_witness=settings.witness,
+            )
+        except RoleError as error:
+            raise other_role(settings) from error
 
     def _reopen_log(self) -> None:
         self._disk.close()

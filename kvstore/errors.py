@@ -12,9 +12,14 @@ No I/O. ``kvstore/protocol/resp.py`` and ``kvstore/protocol/lines.py`` put these
 from __future__ import annotations
 
 import copyreg
-from typing import ClassVar, Self
+from typing import ClassVar, Final, Self
 
 from raft import errors as raft_errors
+
+# The text of a WrongPasswordError after which another node may let the client in.
+UNKNOWN_AT_WITNESS: Final = (
+    "this node is a witness, which knows no users: only the default user with its --password-file"
+)
 
 
 class KVError(Exception):

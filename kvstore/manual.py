@@ -15,6 +15,7 @@ from typing import Final
 DEAD_NODE: Final = 'docs/TROUBLESHOOTING.md ("A node is dead")'
 MESSAGES: Final = 'docs/TROUBLESHOOTING.md ("Messages, and what to do")'
 LOST_QUORUM: Final = 'docs/TROUBLESHOOTING.md ("Lost quorum and disaster recovery")'
+STRANDED: Final = 'docs/TROUBLESHOOTING.md ("Two of three are not enough")'
 SPLIT_BRAIN: Final = 'docs/TROUBLESHOOTING.md ("Split brain: two clusters")'
 REBUILD: Final = 'docs/TROUBLESHOOTING.md ("Rebuild a node")'
 DISK_FULL: Final = 'docs/TROUBLESHOOTING.md ("Disk or memory is full")'

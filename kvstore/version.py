@@ -16,7 +16,7 @@ release is enough: those that are missing here were never released.
 | 1 | 0.1.0 | everything before members told each other their levels |
 | 4 | 0.4.0 | revisions, cluster time, entries that hold many commands, databases, transactions, eviction, users, secrets |
 | 6 | 0.5.0 | envelopes around writes, deadlines that stay in Unix time, values that change in part, writes and scripts through any node |
-| 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, scripts that any node can end and whose calls any node can show, pipelines of scripts as one job, questions to all nodes, places for the ids of clients, settings for the whole cluster, loaded scripts in the state, nodes that tell each other which keys are used, long commands in parts |
+| 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, scripts that any node can end and whose calls any node can show, pipelines of scripts as one job, questions to all nodes, places for the ids of clients, settings for the whole cluster, loaded scripts in the state, nodes that tell each other which keys are used, long commands in parts, a witness |
 """
 
 from __future__ import annotations
@@ -50,3 +50,4 @@ SETTINGS_LEVEL: Final = 7  # from here on CONFIG SET holds at all nodes
 LOADED_SCRIPTS_LEVEL: Final = 7  # from here on all nodes have what SCRIPT LOAD brings
 STEPS_LEVEL: Final = 7  # from here on the jobs of secondaries can have several steps
 PARTS_LEVEL: Final = 7  # from here on members speak protocol 7 of Raft: long commands are in parts
+WITNESS_LEVEL: Final = 7  # from here on a member may be a witness

@@ -21,7 +21,6 @@ from raft.entries import Entry, EntryKind
 from raft.errors import NewerProgramNeededError, StateError
 from raft.machine import APPLY_S_MAX, StateMachine
 from raft.milestones import Milestones
-from raft.ready import Role
 
 # The most that raft-applier takes at a time, and that the loop does.
 APPLY_BYTES_MAX: Final = 1024 * 1024
@@ -134,7 +133,7 @@ class Applier:
                 self._is_taken = False
             self._follow_time_locked()
             if entries:
-                if self._core.role is Role.LEADER and entries[-1].term == self._core.term:
+                if self._core.leads and entries[-1].term == self._core.term:
                     self._cluster_clock.lead(self._core.membership.voters)
                 self.applied_index = entries[-1].index
                 self._core.applied_to(self.applied_index)

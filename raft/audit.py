@@ -4,7 +4,7 @@ All state machines apply the same entries, so they must agree. If one does not, 
 machine with bad memory, and its clients would read wrong data. The leader asks every node for the
 hash of its state at one index; each answers when it has applied that index. If a majority of the
 voters agrees, a node that differs stops serving, and that may be the leader itself. If no majority
-agrees, nobody can be believed, so the leader stops serving.
+agrees, nobody can be believed, so the leader stops serving. A witness has no state, and does not count.
 
 No I/O, no clock. ``raft/upkeep.py`` asks the questions, and the caller holds the node's lock.
 """
@@ -57,7 +57,7 @@ class StateAudit:
     ) -> list[HashReport]:
         """Take in a peer's report of the present term. Look at ``trouble`` afterwards."""
         if leads:
-            return self._on_answer(report, membership)
+            return self._on_answer(report, membership.full)
         if report.is_verdict:
             self._judge(report.applied_index, report.state_hash)
         else:

@@ -134,7 +134,7 @@ class Callers:
 
     def leader_changed(self, *, has_stepped_down: bool) -> None:
         """The role, the term or the leader has changed."""
-        if self._core.leader_id is not None:
+        if self._core.serving_id is not None:
             self._leaderless_since_s = None
         elif self._leaderless_since_s is None:
             self._leaderless_since_s = self._now_s()
@@ -216,7 +216,7 @@ class Callers:
             raise NoLeaderError("the node is stopping")
         if self._audit.trouble:
             raise NoLeaderError(self._audit.trouble)
-        if self._core.role is not Role.LEADER:
+        if not self._core.leads:
             raise self._core.not_leader()
         if self._lease.must_wait():
             raise NoLeaderError("the last leader's lease has not run out; try again")
@@ -225,7 +225,8 @@ class Callers:
         """Raise NotLeaderError or NoLeaderError if this node can answer nobody, whoever leads."""
         if self._is_closed:
             raise NoLeaderError("the node is stopping")
-        if self._audit.trouble or self._applier.halt:  # its state does not follow the log
+        # Its state does not follow the log.
+        if self._audit.trouble or self._applier.halt or self._core.is_witness:
             raise self._core.not_leader()
 
     def deadline_s(self, size_bytes: int = 0) -> float:
@@ -275,7 +276,7 @@ class Callers:
         """Whether there is a leader that takes writes, as far as this node knows."""
         core = self._core
         if core.role is not Role.LEADER:
-            return core.leader_id is not None and self.forwarding.is_open
+            return core.serving_id is not None and self.forwarding.is_open
         is_ready = self._clock.is_sure and not self._lease.must_wait()
         return is_ready and core.leadership.heir is None and not core.leadership.is_full
 

@@ -13,6 +13,7 @@ Calls and messages go in, values come out:
 
 Parts of the core with a subject of their own have their own files: ``raft/leadership.py`` (the
 leader's side of replication), ``raft/log.py``, ``raft/election_timer.py``, ``raft/learners.py``.
+``raft/witness.py`` explains what is special about a witness; skip that at first.
 
 Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks, chance is
 the ``random.Random`` that the core is given. So the same calls always have the same results.
@@ -67,10 +68,12 @@ class RaftCore:
         rng: random.Random,
         *,
         commit_index: int = 0,
+        is_witness: bool = False,
     ) -> None:
         """The durable state covers ``commit_index``; ``memberships`` are its own and the log's."""
         self.member_id = member_id
         self.config = config
+        self.is_witness = is_witness
         # Persistent state (paper figure 2). ``ready`` hands out every change of it.
         assert log.last_term <= hard_state.term, "a log of a term that nobody has heard of"
         self.term, self.voted_for = hard_state
@@ -94,6 +97,7 @@ class RaftCore:
         self._notices: list[str] = []
         self.leadership = Leadership(member_id, config, log, self._notices)
         self.leaders_commit_index = 0  # as this follower was told last
+        self.has_refused = False  # the last append: its log does not meet the leader's yet
         # Left from earlier leaderships: how far the last one had committed, and its term. A
         # server that voted for itself before it was started may have led.
         self.led_commit_index = 0
@@ -127,7 +131,9 @@ class RaftCore:
             # Check-quorum: clients must not wait for a leader that is cut off (thesis 6.2).
             self._become_follower(self.term, None)
             return
-        if self._may_change_membership:
+        if self.is_witness:
+            self._go_on_with_transfer()
+        elif self._may_change_membership:
             self.leadership.forget_outsiders(self._memberships.latest_index)
             if (changed := due_change(self.leadership)) is not None:
                 self._propose_membership(changed)
@@ -148,8 +154,10 @@ class RaftCore:
         """
         if self.role is not Role.LEADER and self.leader_id == member_id:
             self.leader_id = None
-            others = set(self.membership.voters) - {member_id}
-            self._timer.leader_died(rank=sum(other < self.member_id for other in others))
+            others = set(self.membership.full.voters) - {member_id}
+            # A witness comes last: it could only hand the leadership on.
+            rank = sum(self.is_witness or other < self.member_id for other in others)
+            self._timer.leader_died(rank)
 
     # ---- Messages ------------------------------------------------------------------------------
 
@@ -332,7 +340,12 @@ class RaftCore:
         self.leader_id = self.member_id
         self._timer.election_won()
         self.leadership = Leadership(
-            self.member_id, self.config, self.log, self._notices, self.term
+            self.member_id,
+            self.config,
+            self.log,
+            self._notices,
+            self.term,
+            is_witness=self.is_witness,
         )
         self.leadership.follow(self.membership)
         # A leader can only commit earlier entries together with one of its own term (paper 5.4.2),
@@ -340,9 +353,21 @@ class RaftCore:
         self._append(EntryKind.NOOP, [b""])
 
     @property
+    def serving_id(self) -> MemberId | None:
+        """The leader, as far as this server knows, unless that is a witness, which serves nobody."""
+        witness_id = self.member_id if self.is_witness else self.membership.witness_id
+        return None if self.leader_id == witness_id else self.leader_id
+
+    @property
     def leader(self) -> Member | None:
-        """The leader, as far as this server knows."""
-        return None if self.leader_id is None else self.membership.get(self.leader_id)
+        """The same as a member."""
+        serving_id = self.serving_id
+        return None if serving_id is None else self.membership.get(serving_id)
+
+    @property
+    def leads(self) -> bool:
+        """Whether this server leads, and is there for callers."""
+        return self.role is Role.LEADER and not self.is_witness
 
     def not_leader(self) -> NotLeaderError | NoLeaderError:
         """The error for callers that take this server for the leader."""
@@ -378,7 +403,8 @@ class RaftCore:
         base = log.first_index - 1
         if message.prev_index >= base and message.prev_term < log.term_at(base):
             raise ImpossibleMessageError(f"a leader whose log differs at {base}, a committed entry")
-        if not log.matches(message.prev_index, message.prev_term):
+        self.has_refused = not log.matches(message.prev_index, message.prev_term)
+        if self.has_refused:
             index = log.last_index_up_to_term(message.prev_index, message.prev_term)
             self._refuse_append(message, index, log.term_at(index))
             return
@@ -450,7 +476,7 @@ class RaftCore:
 
         Raises NotLeaderError, NoLeaderError or BusyError; then nothing was appended.
         """
-        if self.role is not Role.LEADER:
+        if not self.leads:
             raise self.not_leader()
         if self.leadership.heir is not None:
             raise NoLeaderError("the leadership is being handed over; try again")
@@ -509,7 +535,7 @@ class RaftCore:
 
         The read must also know that no other leader was elected by now: see ``raft/reads.py``.
         """
-        if self.role is not Role.LEADER:
+        if not self.leads:
             raise self.not_leader()
         # A new leader's commit index may be behind the cluster's. But all that others have committed
         # stands before its own first entry.
@@ -542,7 +568,7 @@ class RaftCore:
         return self._propose_membership(changed)
 
     def _propose_membership(self, changed: Membership) -> int:
-        if self.role is not Role.LEADER:
+        if not self.leads:
             raise self.not_leader()
         if not self._may_change_membership:
             raise BusyError("another change is under way; try again")
@@ -554,6 +580,8 @@ class RaftCore:
                 f"of the {len(changed.voters)} voters after this change only {count} answer now, "
                 f"and {changed.quorum} are needed; bring the others back first"
             )
+        if changed.witness_id is not None and not self.leadership.keeps_state(changed):
+            raise BusyError("no voter that would be left has all the data yet; wait until one has")
         return self._append(EntryKind.MEMBERSHIP, [changed.encode()])
 
     @property
@@ -601,7 +629,7 @@ class RaftCore:
         The driver knows which servers are ``unfit``: they would not stand. Raises NotLeaderError,
         NoLeaderError or BusyError.
         """
-        if self.role is not Role.LEADER:
+        if not self.leads:
             raise self.not_leader()
         if not self.committed_in_own_term or self.leadership.heir is not None:
             raise BusyError("a change of leadership is under way; try again")
@@ -613,6 +641,10 @@ class RaftCore:
 
     def _go_on_with_transfer(self) -> None:
         """Tell the target to campaign, once everything is committed and the target has it all."""
+        if self.is_witness:
+            if (successor := self.leadership.successor()) is not None:
+                self._messages.append(TimeoutNow(self.member_id, successor, self.term))
+            return
         target = self.leadership.heir
         if target is None or self.log.commit_index < self.log.last_index:
             return
@@ -624,6 +656,11 @@ class RaftCore:
             self._campaign(pre_vote=False, transfer=True)
 
     # ---- Snapshots (paper section 7) -----------------------------------------------------------
+
+    @property
+    def may_drop_log(self) -> bool:
+        """Not on a witness while no full server leads: the others may need all that it has."""
+        return not self.is_witness or self.serving_id is not None
 
     def compacted_to(self, first_index: int) -> None:
         """The log on disk now begins at ``first_index``: a durable state covers what was before."""

@@ -24,6 +24,8 @@ from raft.entries import Entry, HardState, UnknownKindError, decode_entries
 from raft.membership import Identity
 
 FORMAT_VERSION = 2  # of identity.json and of segments; 1 was never released
+# Of a witness's identity.json. An older program must not take that for a node whose state is empty.
+WITNESS_FORMAT_VERSION = 3
 _READ_BYTES = 4 << 20  # recovery reads a segment in pieces of this size
 SECTOR_BYTES = 512
 
@@ -40,6 +42,18 @@ _WHAT_TO_DO = (
 
 class DataDirError(Exception):
     """The data directory can't be used; the message says why, and what to do."""
+
+
+class RoleError(DataDirError):
+    """A witness's directory is opened for a full node, or the other way round. Nothing was changed."""
+
+    def __init__(self, directory: Path, *, is_witness: bool) -> None:
+        """``is_witness`` is what the directory says."""
+        its, other = ("a witness", "a full node") if is_witness else ("a full node", "a witness")
+        super().__init__(
+            f"{directory} belongs to {its}: start it as that, or give {other} an empty directory"
+        )
+        self.is_witness = is_witness
 
 
 class DataDirLockedError(DataDirError):
@@ -320,6 +334,13 @@ def _is_zero(data: bytes) -> bool:
     return data.count(0) == len(data)
 
 
+def identity_fields(identity: Identity, *, is_witness: bool) -> dict[str, object]:
+    """What the identity file says."""
+    if is_witness:
+        return {"format_version": WITNESS_FORMAT_VERSION, **identity._asdict(), "witness": True}
+    return {"format_version": FORMAT_VERSION, **identity._asdict()}
+
+
 def encode_identity(fields: dict[str, object]) -> bytes:
     """The identity file: the fields and their CRC32, as text that people can read."""
     crc = crc32(json.dumps(fields).encode())
@@ -334,7 +355,7 @@ def decode_identity(path: Path, data: bytes) -> Identity:
         if data != encode_identity(fields):
             raise ValueError("its checksum is wrong")
         version = fields.pop("format_version")
-        if version != FORMAT_VERSION:
+        if version != (WITNESS_FORMAT_VERSION if fields.pop("witness", False) else FORMAT_VERSION):
             raise UnknownFormatError.of_version(path, version)
         return Identity(**fields)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:

@@ -14,7 +14,7 @@ to read the past.
 
 A data directory, and what is in its files (integers big-endian, numbers in names hexadecimal):
 
-    identity.json                       whose directory it is
+    identity.json                       whose directory it is, and whether that is a witness
     lock                                flock'ed by the process that uses it, and holds its pid
     log-<sequence>-<first index>.seg    a segment: file header, record, record, ..., zeros
     log-....seg.torn                    the last torn tail that was cut from this segment
@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import json
 import logging
 import os
 import struct
@@ -56,11 +57,11 @@ from raft.disk import (
     write_all,
 )
 from raft.disk_format import (
-    FORMAT_VERSION,
     RECORD_BYTES_MAX,
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
     DataDirLockedError,
+    RoleError,
     SegmentHeader,
     decode_identity,
     decode_payload,
@@ -68,6 +69,7 @@ from raft.disk_format import (
     encode_identity,
     encode_record,
     encode_segment_header,
+    identity_fields,
     kept_path,
     record_start,
     unreadable,
@@ -109,6 +111,7 @@ class ReplicationLog:
         segment_bytes_max: int = 64 << 20,
         tail_bytes_max: int = 16 << 20,
         keep_dropped: bool = False,
+        is_witness: bool = False,
         disk: Disk | None = None,
     ) -> None:
         """``fsync=False`` trusts the power supply: nothing waits for the disk.
@@ -119,6 +122,7 @@ class ReplicationLog:
         self._directory = directory
         self._segment_bytes_max = segment_bytes_max
         self._keep_dropped = keep_dropped
+        self.is_witness = is_witness
         self._disk = disk or system_disk(directory)
         if not fsync:
             self._disk = replace(
@@ -184,9 +188,13 @@ class ReplicationLog:
     def _load_identity(self) -> Identity | None:
         path = self._directory / "identity.json"
         try:
-            return decode_identity(path, path.read_bytes())
+            data = path.read_bytes()
         except FileNotFoundError:
             return None
+        identity = decode_identity(path, data)
+        if json.loads(data).get("witness", False) != self.is_witness:
+            raise RoleError(self._directory, is_witness=not self.is_witness)
+        return identity
 
     def _read_tail(self, bytes_max: int) -> tuple[Entry, ...]:
         """The last entries, at most ``bytes_max`` of them."""
@@ -329,7 +337,7 @@ class ReplicationLog:
         assert known is None or known.member_id == identity.member_id, "a directory has one member"
         path = self._directory / "identity.json"
         temporary = path.with_suffix(".json.tmp")
-        data = encode_identity({"format_version": FORMAT_VERSION, **identity._asdict()})
+        data = encode_identity(identity_fields(identity, is_witness=self.is_witness))
 
         self._begin_change()
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)

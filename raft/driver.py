@@ -45,6 +45,7 @@ from raft.reads import Lease
 from raft.ready import Ready, Role
 from raft.replicator import Replicator
 from raft.snapshots import StateKeeper
+from raft.witness import WitnessMachine
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +87,7 @@ class Driver:
         on_step_down: Callable[[], None],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
+        assert disk.is_witness == isinstance(machine, WitnessMachine)
         self.config = config
         self.identity = identity
         self.machine = machine
@@ -100,7 +102,7 @@ class Driver:
         self.lock = threading.Lock()  # guards all that follows
         self.changing = Changing(self)
         self.core = core = recovered_core(
-            identity.member_id, config, disk.recovered, machine.position
+            identity.member_id, config, disk.recovered, machine.position, is_witness=disk.is_witness
         )
         self.links = links
         self.stopping = False
@@ -234,7 +236,7 @@ class Driver:
         if has_stepped_down:
             self.calls.append(self._on_step_down)
         self.keeper.lead(core.term if core.role is Role.LEADER else 0)
-        leader = core.leader
+        leader = core.membership.get(core.leader_id or "")
         name = leader.node_id if leader else core.leader_id
         text = "role=%s term=%d leader=%s"
         self.calls.append(partial(log.info, text, core.role, core.term, name))
@@ -305,14 +307,24 @@ class Driver:
     def begin_save(self) -> tuple[int, Callable[[], None]]:
         with self.applier.alone():
             with self.lock:
-                index = self.applier.applied_index
-                membership_index, membership = self.core.membership_at(index)
-                term = self.core.log.term_at(index)
-            position = Snapshot(index, term, membership, membership_index)
-            return index, self.machine.begin_save(position)
+                position = self._position_locked(self.applier.applied_index)
+            return position.index, self.machine.begin_save(position)
+
+    def _position_locked(self, index: int) -> Snapshot:
+        membership_index, membership = self.core.membership_at(index)
+        return Snapshot(index, self.core.log.term_at(index), membership, membership_index)
+
+    def position_for(self, member_id: MemberId, index: int) -> Snapshot | None:
+        with self.lock:
+            if member_id != self.core.membership.witness_id:
+                return None
+            return self._position_locked(max(index, self.core.log.first_index - 1))
 
     def drop_log(self, index: int) -> None:
-        self.writer.drop_before(index)
+        with self.lock:
+            may_drop = self.core.may_drop_log
+        if may_drop:
+            self.writer.drop_before(index)
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
         with self.changing:

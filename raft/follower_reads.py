@@ -65,11 +65,12 @@ class Questions:
             # The term has to be on disk: the leader counts on it that this server has reached it.
             if not (self._is_wanted and core.may_answer_at_once):
                 return None
-            if core.leader_id in (None, core.member_id):  # the second may not answer yet
+            leader_id = core.serving_id
+            if leader_id is None or leader_id == core.member_id:  # which may not answer yet
                 return None
             self._number += 1
             self._question = ReadIndexRequest(
-                core.member_id, core.leader_id, core.term, self._number, self._needs_stamp
+                core.member_id, leader_id, core.term, self._number, self._needs_stamp
             )
             self._is_wanted = self._needs_stamp = False
         elif self._silent_ticks < ASK_AGAIN_TICKS:

@@ -87,7 +87,7 @@ class Forwarding:
     def next_messages(self) -> Sequence[Proposal]:
         """What is due for the leader by now. The caller sends it at once."""
         core, writes = self._core, self._writes
-        if core.leader_id is None or core.role is Role.LEADER:
+        if core.serving_id is None or core.role is Role.LEADER:
             return ()
         if core.term != self._term:
             self._term, self._number, self._stream = core.term, 0, 0

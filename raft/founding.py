@@ -10,30 +10,41 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
+from raft import witness
 from raft.config import NodeConfig
 from raft.core import RaftCore
 from raft.disk_format import DataDirError
 from raft.disk_log import Recovered, ReplicationLog
 from raft.entries import Entry, EntryKind, HardState, kind_of
-from raft.log import RaftLog
+from raft.log import WINDOW_BYTES_MAX, RaftLog
 from raft.membership import Member, MemberId, Membership, Snapshot
 
 log = logging.getLogger(__name__)
 
 
 def open_log(
-    directory: Path, log_bytes_max: int, *, fsync: bool = True, keep_dropped: bool = False
+    directory: Path,
+    log_bytes_max: int,
+    *,
+    fsync: bool = True,
+    keep_dropped: bool = False,
+    is_witness: bool = False,
 ) -> ReplicationLog:
     """The log of a node that keeps it to about ``log_bytes_max``.
 
-    Raises DataDirError if it is damaged or in use, or OSError.
+    A directory is a witness's from its first start on, or never. Raises DataDirError if it is damaged, in
+    use, or of the other kind (RoleError); or OSError.
     """
+    segment_bytes, tail_bytes = log_bytes_max // 8, log_bytes_max // 4
+    if is_witness:
+        segment_bytes, tail_bytes = min(segment_bytes, witness.SEGMENT_BYTES_MAX), 0
     return ReplicationLog(
         directory,
         fsync=fsync,
-        segment_bytes_max=log_bytes_max // 8,
-        tail_bytes_max=log_bytes_max // 4,
+        segment_bytes_max=segment_bytes,
+        tail_bytes_max=tail_bytes,
         keep_dropped=keep_dropped,
+        is_witness=is_witness,
     )
 
 
@@ -82,7 +93,12 @@ def begin_log_after(disk: ReplicationLog, index: int, term: int) -> None:
 
 
 def recovered_core(
-    member_id: MemberId, config: NodeConfig, recovered: Recovered, snapshot: Snapshot
+    member_id: MemberId,
+    config: NodeConfig,
+    recovered: Recovered,
+    snapshot: Snapshot,
+    *,
+    is_witness: bool = False,
 ) -> RaftCore:
     """The core of a node that starts, from what its disk holds."""
     return RaftCore(
@@ -94,9 +110,11 @@ def recovered_core(
             recovered.tail,
             first_index=recovered.first_index,
             base_term=recovered.base_term,
+            window_bytes_max=witness.WINDOW_BYTES_MAX if is_witness else WINDOW_BYTES_MAX,
         ),
         recovered.hard_state,
         [(snapshot.membership_index, snapshot.membership), *recovered.memberships],
         random.Random(),
         commit_index=snapshot.index,
+        is_witness=is_witness,
     )

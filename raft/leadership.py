@@ -14,6 +14,9 @@ states:
     SNAPSHOT    The follower needs entries that the leader's log has dropped. The driver sends it a
                 whole state instead; meanwhile it gets heartbeats only.
 
+A witness has no state to send. It leaves such a follower in PROBE, *stranded*, and asks at each heartbeat
+whether the logs meet by now.
+
 After each change the driver asks what is due, with ``append_for``. All entries that have gathered by
 then leave in one message, and one write to the follower's disk takes them in.
 
@@ -27,6 +30,7 @@ Only the core and its driver use this module. No I/O.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Container, Sequence
 from enum import Enum
@@ -71,6 +75,10 @@ class Progress:
         self.probe_sent = False
         # SNAPSHOT: the driver has not begun to send a state yet.
         self.snapshot_due = False
+        # This leader is a witness, and its log does not reach back to the follower's.
+        self.is_stranded = False
+        # When this witness last asked it to take over.
+        self.asked_ticks = -math.inf
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
         # The newest round when match_index last grew. A follower that refuses a later append,
@@ -134,7 +142,7 @@ class Progress:
         self.next_index = max(self.next_index, index + 1)
         if self.state is ProgressState.PROBE and index + 1 >= self.next_index:
             self.state = ProgressState.REPLICATE
-            self.probe_sent = False
+            self.probe_sent = self.is_stranded = False
         return advanced
 
     def probe_from(self, next_index: int) -> None:
@@ -174,9 +182,12 @@ class Leadership:
         log: RaftLog,
         notices: list[str],
         term: int = 0,
+        *,
+        is_witness: bool = False,
     ) -> None:
         """``notices`` collects what an operator should know."""
         self._member_id = member_id  # of this server
+        self._is_witness = is_witness  # this server
         self.config = config
         self.log = log
         self.notices = notices
@@ -200,6 +211,8 @@ class Leadership:
         self._uncommitted_bytes = 0
         self.heir: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
         self.heir_since_ticks = 0
+        self._next_successor_ticks = 0  # when this witness may ask another server to take over
+        self._witness_base = 0  # the witness's log begins after this, as far as this leader knows
 
     # ---- What waits for a majority ----
 
@@ -386,6 +399,15 @@ class Leadership:
     def _probe_from(self, progress: Progress, next_index: int) -> None:
         progress.probe_from(next_index)
         if progress.next_index < self.log.first_index:
+            self._fall_short(progress)
+
+    def _fall_short(self, progress: Progress) -> None:
+        """The log no longer holds what this follower needs next."""
+        if self._is_witness:
+            # It may yet install a state that the last leader has sent.
+            progress.probe_from(self.log.first_index)
+            progress.probe_sent = progress.is_stranded = True
+        else:
             progress.need_snapshot()
 
     # ---- Snapshots (paper section 7) ----
@@ -395,7 +417,7 @@ class Leadership:
         first_index = self.log.first_index
         for progress in self.progress.values():
             if progress.next_index < first_index and progress.state is not ProgressState.SNAPSHOT:
-                progress.need_snapshot()
+                self._fall_short(progress)
 
     def snapshot_started(self, member_id: MemberId) -> None:
         """A state is on its way to this follower. Meanwhile ``append_for`` gives heartbeats."""
@@ -412,6 +434,8 @@ class Leadership:
         if index is not None:
             assert index <= self.log.commit_index
             progress.matched(index, self.round)
+            if member_id == self.membership.witness_id:
+                self._witness_base = index
         if progress.state is ProgressState.SNAPSHOT:
             last = self.log.last_index if index is None else progress.match_index
             self._probe_from(progress, last + 1)
@@ -501,20 +525,52 @@ class Leadership:
             if self.membership.is_voter(member_id)
             and (member_id == self._member_id or not self.progress[member_id].has_lost)
         ]
-        return max(0, len(serving) - self.membership.quorum)
+        tolerated = len(serving) - self.membership.quorum
+        if self.membership.witness_id is not None:
+            # One has to be left that has all, or gets it from the witness's log.
+            whole = [each for each in self._full_voters if self._is_within_log(each)]
+            tolerated = min(tolerated, len(whole))
+        return max(0, tolerated)
+
+    def _is_within_log(self, member_id: MemberId) -> bool:
+        progress = self.progress[member_id]
+        is_sent_log = progress.state is not ProgressState.SNAPSHOT
+        return is_sent_log and progress.match_index >= self._witness_base
+
+    @property
+    def _full_voters(self) -> list[MemberId]:
+        """The other voters that answer, and have a state."""
+        voters = self.membership.full.voters
+        return [each for each in self.answering if each != self._member_id and each in voters]
+
+    def keeps_state(self, changed: Membership) -> bool:
+        """Whether one of its full voters has all that is committed. A witness has that only for a while."""
+        return any(
+            each == self._member_id or self.progress[each].match_index >= self.log.commit_index
+            for each in changed.full.voters
+        )
+
+    def successor(self) -> MemberId | None:
+        """For a witness: the voter to ask now to take over, if one has the whole log.
+
+        The log need not be committed: that may take a voter that needs a state. If nothing comes of it,
+        the voters are asked in turn, as one may be unfit to lead.
+        """
+        last_index, progress = self.log.last_index, self.progress
+        able = [each for each in self._full_voters if progress[each].match_index == last_index]
+        if not able or self.now_ticks < self._next_successor_ticks:
+            return None
+        chosen = min(able, key=lambda each: progress[each].asked_ticks)
+        progress[chosen].asked_ticks = self.now_ticks
+        self._next_successor_ticks = self.now_ticks + self.config.vote_ticks
+        return chosen
 
     def able_heir(self, target: MemberId | None, unfit: Container[MemberId]) -> MemberId | None:
         """The voter to take over the leadership: ``target``, or (None) the most up-to-date one.
 
         None if it can't take over. Servers that are ``unfit`` would not stand for election.
         """
-        able = [
-            member_id
-            for member_id in self.answering
-            if member_id != self._member_id
-            and self.membership.is_voter(member_id)
-            and member_id not in unfit
-        ]
+        able = [member_id for member_id in self._full_voters if member_id not in unfit]
         if target is not None:
             return target if target in able else None
         return max(able, key=lambda member_id: self.progress[member_id].match_index, default=None)
@@ -535,11 +591,7 @@ class Leadership:
         """
         if not self.term or own is Room.PLENTY or self._majority_room(own) >= own:
             return None
-        voters = [
-            (self.progress[member_id].match_index, member_id)
-            for member_id in self.answering
-            if member_id != self._member_id and self.membership.is_voter(member_id)
-        ]
+        voters = [(self.progress[each].match_index, each) for each in self._full_voters]
         # A follower that has acknowledged nothing yet has not said either what its disk has left.
         heirs = [(m, i) for m, i in voters if m and self.progress[i].room < own]
         return max(heirs)[1] if heirs else None

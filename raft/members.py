@@ -35,6 +35,7 @@ from raft.version import PARTS_PROTOCOL, PROTOCOL, VERSION
 # Stands for whoever listens at an address. It must differ from ``NO_CLUSTER``: a handshake that is
 # addressed to that one entitles its caller to a question.
 UNKNOWN_ID: Final = "f" * 16
+_ROLE: Final = '["role"]'
 _ERRORS: Final = {
     kind.__name__: kind for kind in (BusyError, NoSpaceError, OutcomeUnknownError, ValueError)
 }
@@ -46,6 +47,11 @@ def parse_address(address: str) -> tuple[str, int]:
     if not (host and port.isascii() and port.isdigit() and 0 < int(port) < 65536):
         raise ValueError(f"{address!r} is no address: write host:port, such as 10.0.0.1:7001")
     return host.strip("[]"), int(port)
+
+
+def role_answer(*, is_witness: bool) -> bytes:
+    """What a node says when a leader asks it ``_ROLE``, before it lets that node in."""
+    return b'"witness"' if is_witness else b'"full"'
 
 
 class Members:
@@ -93,6 +99,8 @@ class Members:
         """Do what another node asks for."""
         try:
             match parse_json(question):
+                case ["role"]:
+                    return role_answer(is_witness=self._node.disk.is_witness)
                 case [self._node.identity.cluster_id, "add" | "remove" as what, str(argument)]:
                     self._changes[what](argument)
                 case _:
@@ -165,11 +173,31 @@ class Members:
                 f"the node at {address} is a member already, at {moved.host}:{moved.peer_port}: "
                 "start it there, or with an empty directory"
             )
+        is_witness = self._is_witness(host, port)
+        if is_witness and node.driver.machine.protocol < PROTOCOL:
+            raise BusyError(f"a witness can be added once all members run version {VERSION}")
         if known is not None:
             self._commit(known.member_id, None)
-        newcomer = Member(hello.sender, hello.node_id, host, port, port, voter=False)
+        newcomer = Member(
+            hello.sender, hello.node_id, host, port, port, voter=False, witness=is_witness
+        )
         self._commit(newcomer.member_id, newcomer)
         return newcomer.member_id
+
+    def _is_witness(self, host: str, port: int) -> bool:
+        """What the node there says. Raises BusyError, or ValueError if it is not for this cluster."""
+        node = self._node
+        try:
+            answer = ask(
+                *(node.identity, node.boot_id, node.config.program),
+                *((host, port), _ROLE, self._trust),
+                timeout_s=self._patience_s,
+            )
+        except StrangerError as error:
+            raise ValueError(f"the node at {host}:{port} is not let in: {error}") from error
+        except (OSError, FrameError) as error:
+            raise BusyError(f"the node at {host}:{port} did not answer ({error})") from error
+        return answer == role_answer(is_witness=True)
 
     def _who_listens(self, there: Member) -> Hello:
         """Raises BusyError, or ValueError if that node is not for this cluster."""

@@ -46,6 +46,7 @@ class Member(NamedTuple):
     peer_port: int
     voter: bool  # False: a learner, which holds the data but has no vote (thesis 4.2.1)
     stays_learner: bool = False  # never given a vote
+    witness: bool = False  # it keeps the newest log, but no state: see ``raft/witness.py``
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +58,19 @@ class Membership:
     # every reply needs them.
     voters: tuple[MemberId, ...] = field(init=False, compare=False, repr=False)
     quorum: int = field(init=False, compare=False, repr=False)
+    witness_id: MemberId | None = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         voters = tuple(m.member_id for m in self.members if m.voter)
         object.__setattr__(self, "voters", voters)
         object.__setattr__(self, "quorum", len(voters) // 2 + 1)
+        witness_id = next((m.member_id for m in self.members if m.witness), None)
+        object.__setattr__(self, "witness_id", witness_id)
+
+    @property
+    def full(self) -> Membership:
+        """The members that have the state: all but the witness."""
+        return self if self.witness_id is None else self.without_member(self.witness_id)
 
     @property
     def failures_tolerated(self) -> int:
@@ -105,6 +114,11 @@ class Membership:
                 f"a cluster has at most {VOTERS_MAX} voters; a learner that stays one can be added"
             )
         for member in others:
+            if member.witness and newcomer.witness:
+                return (
+                    f"{member.node_id} is the witness already. A cluster has only one: two could be a "
+                    "majority without the data"
+                )
             if member.node_id == newcomer.node_id:
                 return (
                     f"the name {newcomer.node_id} is taken by member {member.member_id} at "
@@ -120,6 +134,8 @@ class Membership:
             return f"there is no member {member_id}"
         if self.voters == (member_id,):
             return "it is the only voter: without it there is no cluster"
+        if self.full.voters == (member_id,):
+            return "it is the only voter that has the data: add another one first"
         return ""
 
     def without_member(self, member_id: MemberId) -> Membership:
@@ -133,7 +149,11 @@ class Membership:
 
     def encode(self) -> bytes:
         """As bytes for a MEMBERSHIP entry."""
-        return json.dumps([m._asdict() for m in self.members], sort_keys=True).encode()
+        rows = [member._asdict() for member in self.members]
+        for row in rows:
+            if not row["witness"]:
+                del row["witness"]  # so older programs can read a membership without one
+        return json.dumps(rows, sort_keys=True).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Membership:

@@ -84,6 +84,8 @@ class RaftNode:
     ) -> None:
         """``disk`` and ``machine`` have what this node knows. Close them after ``stop``.
 
+        If the ``disk`` is a witness's, the ``machine`` has to be a ``WitnessMachine``.
+
         ``address`` is where peers reach this node's listener. ``boot_id`` is a new random id of
         this process.
 
@@ -363,7 +365,7 @@ class RaftNode:
     @property
     def is_leader(self) -> bool:
         """Whether this node leads, as far as it knows: only ``read_barrier`` is sure."""
-        return self._core.role is Role.LEADER
+        return self._core.leads
 
     @property
     def term(self) -> int:
@@ -382,7 +384,7 @@ class RaftNode:
     @property
     def has_leader(self) -> bool:
         """Whether this node knows who leads."""
-        return self._core.leader_id is not None
+        return self._core.serving_id is not None
 
     def wait_for_leader(self, timeout_s: float) -> Member | None:
         """The leader, as soon as one serves. None if there is none within ``timeout_s``."""
@@ -406,9 +408,9 @@ class RaftNode:
         """
         driver = self.driver
         with self._own_bugs, driver.changing:
-            if self._core.role is not Role.LEADER:
+            if not self._core.leads:
                 raise self._core.not_leader()
-            others = set(self._core.membership.voters) - {self.identity.member_id}
+            others = set(self._core.membership.full.voters) - {self.identity.member_id}
             if others <= driver.links.dead:
                 raise BusyError("no other voter lives")
             self._core.transfer_to(target, unfit=driver.outdated_locked())
@@ -500,6 +502,8 @@ class RaftNode:
         Also if this node's state differs from the others': nobody is to get a copy of that.
         """
         driver = self.driver
+        if self._core.is_witness:
+            raise OSError("a witness has no state")
         if driver.audit.trouble:
             raise OSError(driver.audit.trouble)
         driver.keeper.save()

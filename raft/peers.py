@@ -55,11 +55,13 @@ class Peers:
     def tell_others(self, data: bytes, *, level: int = 0) -> None:
         """Let each node to which there is a link know this, in the order of these calls. It may be lost.
 
-        Programs below ``level`` do not get it. Takes no lock, so that it may be called with any.
+        Programs below ``level`` do not get it, nor does the witness. Takes no lock, so that it may be called
+        with any.
         """
         me, term = self._me, self._core.term
+        witness_id = self._core.membership.witness_id
         for member_id, link in list(self._links.items()):
-            if link.program.level >= level:
+            if link.program.level >= level and member_id != witness_id:
                 link.tell(Notice(me, member_id, term, data))
 
     @property
@@ -68,14 +70,18 @@ class Peers:
         return {member_id: link.gaps_count for member_id, link in list(self._links.items())}
 
     def others(self) -> dict[MemberId, str]:
-        """The other nodes by their names, but for those whose processes have certainly ended.
+        """The other nodes by their names, but for the witness and those that have certainly ended.
 
         A node that has just joined learns its fellow members with the log. By then they have dialled it.
         """
         known = {member.member_id: member.node_id for member in self._core.membership.members}
         known |= {member_id: link.peer.node_id for member_id, link in list(self._links.items())}
-        known.pop(self._me, None)
-        return {each: name for each, name in known.items() if not self._links.is_gone(each)}
+        left_out = self._me, self._core.membership.witness_id
+        return {
+            each: name
+            for each, name in known.items()
+            if each not in left_out and not self._links.is_gone(each)
+        }
 
     def tell(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
         """Let one node know this. False: it can't hear it or answer now, or its program has a lower level."""

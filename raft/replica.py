@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
@@ -25,7 +26,7 @@ from raft.entries import AgreedProtocol
 from raft.errors import AskAgainError, FailedError, NoLeaderError, OutcomeUnknownError, RaftError
 from raft.founding import fit_log, found_cluster, open_log
 from raft.listener import PeerListener
-from raft.members import Members, parse_address
+from raft.members import Members, parse_address, role_answer
 from raft.membership import Identity, Member, new_id
 from raft.node import RaftNode
 from raft.sockets import TCP, Transport
@@ -34,6 +35,7 @@ from raft.status import NodeStatus
 from raft.tls import Certificates, TlsFiles
 from raft.trust import Trust
 from raft.version import FORWARDING_PROTOCOL, PROTOCOL
+from raft.witness import WitnessMachine
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +64,7 @@ class Replica:
         address: str,
         *,
         found: bool = False,
+        witness: bool = False,
         name: str = "",
         config: NodeConfig | None = None,
         on_fatal: Callable[[BaseException], None] = lambda error: None,
@@ -78,6 +81,9 @@ class Replica:
         first start: it founds the cluster. The others wait until a member calls ``add_member`` with
         their address.
 
+        A ``witness`` votes and keeps the newest log, but takes no calls, and ``state`` is not used. It is for a
+        small third machine. Give it at every start of that node, and a large ``log_bytes_max`` too.
+
         ``name`` is how the others call this node; the default is its address.
 
         ``on_fatal`` is called with the error when a fault has ended this node, for instance a broken
@@ -88,9 +94,12 @@ class Replica:
         encrypted, and both ends show a certificate; with ``tls_optional`` only where both ends can.
         ``transport`` is for tests: see ``raft.testing``.
 
-        Raises DataDirError or StateError if the directory is damaged or in use, AddressError if the
-        port is, CertificateError, ValueError, OSError, or what ``State.load`` or ``State.save`` does.
+        Raises DataDirError or StateError if the directory is damaged, in use or of the other kind of node,
+        AddressError if the port is in use, CertificateError, ValueError, OSError, or what ``State.load`` or
+        ``State.save`` does.
         """
+        if found and witness:
+            raise ValueError("a witness has no state, so it can't found a cluster")
         self._address = parse_address(address)
         self._config = config or NodeConfig()
         self._config.in_ticks()  # wrong times are refused now, not when a cluster lets this node in
@@ -106,10 +115,15 @@ class Replica:
         self._has_entered = threading.Event()  # a cluster; or it is closed
         self._closing = threading.Lock()  # held until the node has stopped
 
-        self._disk = open_log(self._directory, self._config.log_bytes_max)
+        self._open_log = partial(
+            open_log, self._directory, self._config.log_bytes_max, is_witness=witness
+        )
+        self._disk = self._open_log()
         with ExitStack() as undo:  # if something fails: the program may try again
             undo.callback(self._disk.close)
-            self._machine = StateFile(self._directory, state)
+            self._machine = (
+                WitnessMachine(self._directory) if witness else StateFile(self._directory, state)
+            )
             if self._disk.identity is None:
                 self._disk.save_identity(Identity("", new_id(), name or address))
             self._listener = PeerListener(
@@ -139,12 +153,13 @@ class Replica:
                 found_cluster(self._disk, founder, [_AGREEMENT])
             self._enter(new_id())
         else:
+            self._listener.on_question = lambda _: role_answer(is_witness=self._disk.is_witness)
             self._listener.introduce(me, on_invited=self._on_invited)
 
     def _reopen_log(self) -> None:
         """Read the log anew. A node recovers from what it held when it was opened."""
         self._disk.close()
-        self._disk = open_log(self._directory, self._config.log_bytes_max)
+        self._disk = self._open_log()
 
     def _on_invited(self, cluster_id: str) -> None:
         try:
@@ -269,6 +284,8 @@ class Replica:
 
     def _check_callable(self, node: RaftNode) -> None:
         self._machine.check_not_held()
+        if self._disk.is_witness:
+            raise NoLeaderError("this node is a witness, which has no state: ask another one")
         if _is_removed(node):
             raise NoLeaderError(f"{_REMOVED}: ask a member")
 
@@ -356,7 +373,7 @@ class Replica:
         call this: the new member then takes the place of the old one.
 
         Raises BusyError if nobody answers there, or another RaftError; after any, this may be called
-        again. ValueError: the cluster is full, or the node has a name that is taken, too old a version,
+        again. ValueError: the cluster is full, has a witness already, or the node has a name that is taken, too old a version,
         another secret or another cluster.
         """
         with self._running():

@@ -28,6 +28,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Final, Protocol
 
+from raft import witness
 from raft.disk_format import FilesGoneError
 from raft.disk_log import ReplicationLog
 from raft.errors import StateError
@@ -77,6 +78,9 @@ class Host(Protocol):
 
     def begin_save(self) -> tuple[int, Callable[[], None]]:
         """The applied index, and a function that saves the state as it is there."""
+
+    def position_for(self, member_id: MemberId, index: int) -> Snapshot | None:
+        """What this follower gets instead of the state at ``index``, if it is the witness."""
 
     def drop_log(self, index: int) -> None:
         """Let go of the entries before ``index``, on disk and in the core."""
@@ -423,7 +427,8 @@ class StateKeeper:
 
     def _drop_log(self) -> None:
         tail = self._disk.tail_start(self._log_bytes_max // 2)
-        tail = max(tail, self._disk.last_index - TAIL_ENTRIES_MAX + 1)
+        entries_max = witness.TAIL_ENTRIES_MAX if self._disk.is_witness else TAIL_ENTRIES_MAX
+        tail = max(tail, self._disk.last_index - entries_max + 1)
         keep = min(self._saved_index + 1, tail)
         with self._lock:
             pins = [o.reader.index + 1 for o in self._outgoing.values()]
@@ -440,7 +445,10 @@ class StateKeeper:
             return
         now_s = time.monotonic()
         try:
-            reader = self._machine.open_snapshot()
+            position = self._host.position_for(member_id, self._saved_index)
+            reader = (
+                witness.position_reader(position) if position else self._machine.open_snapshot()
+            )
         except (OSError, StateError) as error:
             log.error("a snapshot can't be sent to=%s: %s", member_id, error)
             with self._lock:

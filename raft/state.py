@@ -240,6 +240,11 @@ class FileWriter:
         self._machine.received_path.unlink(missing_ok=True)
 
 
+def without_state(position: Snapshot) -> bytes:
+    """The file of a node that knows only its position."""
+    return b"".join(_encode(position, 1, (), b""))
+
+
 def _too_new(protocol: int) -> str:
     return (
         f"the members have agreed on protocol {protocol}, and version {VERSION} of raft speaks only "

@@ -57,6 +57,9 @@ class NodeStatus:
     members: tuple[MemberStatus, ...] = ()
     # The names of members that fall behind the log again and again: it is too short for them.
     left_behind: tuple[str, ...] = ()
+    is_witness: bool = False
+    # The witness leads, and can't give the other voters what they lack: ``trouble`` says what to start.
+    is_stranded: bool = False
 
 
 def status_of(driver: Driver) -> NodeStatus:
@@ -83,6 +86,8 @@ def status_of(driver: Driver) -> NodeStatus:
             failures_tolerated=failures_tolerated(core, unreachable),
             members=members,
             left_behind=driver.keeper.left_behind(core.membership),
+            is_witness=core.is_witness,
+            is_stranded=bool(stranded(core)),
         )
 
 
@@ -97,16 +102,18 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
     if state == "up" and core.role is Role.LEADER and member_id not in core.leadership.answering:
         state = "connected, but silent"
     is_me = member_id == core.member_id
+    # A witness has not applied what the clocks are compared with.
+    ahead_ms = {} if core.is_witness else driver.cluster_clock.ahead_ms([member_id])
     silent_ticks = core.silent_ticks(member_id)
     return MemberStatus(
         member=member,
-        is_leader=member_id == core.leader_id,
+        is_leader=member_id == core.serving_id,
         match_index=match_index,
         lag=None if match_index is None else core.log.last_index - match_index,
         link=state,
         snapshot=driver.keeper.progress().get(member_id),
         program=driver.config.program if is_me else driver.links.programs.get(member_id),
-        clock_ahead_ms=driver.cluster_clock.ahead_ms([member_id]).get(member_id),
+        clock_ahead_ms=ahead_ms.get(member_id),
         silent_s=None if silent_ticks is None else silent_ticks * TICK_S,
     )
 
@@ -114,7 +121,7 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
 def _outage_locked(driver: Driver, unreachable: Mapping[MemberId, str]) -> str:
     if driver.stopping:
         return "the node is stopping"
-    if driver.core.role is Role.LEADER and driver.lease.must_wait():
+    if driver.core.leads and driver.lease.must_wait():
         return "the last leader's lease has not run out: nothing is served until then"
     return outage(driver.core, unreachable, driver.applied_index)
 
@@ -146,6 +153,8 @@ def outage(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: i
         silence = (
             f"no majority of the {len(members.voters)} voters can be reached. Missing: {names}"
         )
+    if core.leader_id != core.serving_id:
+        return silence or _under_witness(core, unreachable)
     if core.role is Role.LEADER:
         if silence:
             return silence
@@ -168,9 +177,35 @@ def outage(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: i
     return f"no leader is known: {silence or 'one is yet to be elected'}"
 
 
+def stranded(core: RaftCore) -> list[MemberId]:
+    """The full voters that lack more than the log of the witness holds, while that leads.
+
+    A follower knows it only of itself.
+    """
+    if core.leader_id == core.serving_id:
+        return []
+    if core.role is not Role.LEADER:
+        return [core.member_id] if core.has_refused else []
+    progress = core.leadership.progress
+    return [each for each in core.membership.full.voters if progress[each].is_stranded]
+
+
+def _under_witness(core: RaftCore, unreachable: Mapping[MemberId, str]) -> str:
+    behind = stranded(core)
+    if not behind:
+        return "the witness gives the others the newest writes: then one of them takes over"
+    voters = [member for member in core.membership.full.members if member.voter]
+    others = [member for member in voters if member.member_id not in behind]
+    # One that hangs may still look connected.
+    wanted = [member for member in others if member.member_id in unreachable] or others
+    lacking = ", ".join(member.node_id for member in voters if member.member_id in behind)
+    start = " or ".join(member.node_id for member in wanted) or "a node with the newest data"
+    return f"{lacking or 'this node'} lacks writes that the witness no longer has in its log: start {start}"
+
+
 def failures_tolerated(core: RaftCore, unreachable: Mapping[MemberId, str]) -> int:
     """How many more voters may fail. One that can't be reached counts as failed already."""
-    if core.leader_id is None:
+    if core.serving_id is None:
         return 0
     members = core.membership
     reached = len(set(members.voters) - set(unreachable))

@@ -9,7 +9,7 @@ a new kind of entry before all members have agreed on its protocol (``StateMachi
 | 1 | 0.1.0 | elections, replication, snapshots, hashes of states |
 | 4 | 0.4.0 | reads on followers, cluster time, notices, large entries in pieces |
 | 6 | 0.5.0 | proposals through followers |
-| 7 | 0.6.0 | long commands in parts, in the place of pieces; servers tell their protocol |
+| 7 | 0.6.0 | long commands in parts, in the place of pieces; witnesses; servers tell their protocol |
 
 Rule: a release that adds a frame or a kind of entry needs a new row. No row is ever changed.
 """

@@ -33,6 +33,7 @@ from kvstore.access.users import (
     with_rules,
 )
 from kvstore.errors import (
+    UNKNOWN_AT_WITNESS,
     AccessError,
     BadRequestError,
     ForbiddenError,
@@ -60,7 +61,7 @@ ADDRESSES_MAX: Final = 10_000
 
 # What a nobody may send: the questions to a Sentinel, and what libraries send around them. Of messages
 # it hears those about the nodes alone.
-_ASKER: Final = with_rules(
+ASKER: Final = with_rules(
     new_user("nobody"),
     (
         *(b"+sentinel", b"+ping", b"+client|setname", b"+client|setinfo"),
@@ -70,7 +71,7 @@ _ASKER: Final = with_rules(
     ),
 )
 # There is no such command, but redis-py goes on only if the error says that.
-_ASKED_IN_VAIN: Final = "client|maint_notifications"
+ASKED_IN_VAIN: Final = "client|maint_notifications"
 
 _STRANGER = (
     "this node has no password, so it serves only clients on its own host. Give every node a "
@@ -194,6 +195,7 @@ class Access:
         self._machine = machine
         self._password_file = settings.password_file
         self._is_optional = settings.access_optional
+        self._is_witness = settings.witness
         self._hides_master = settings.sentinel_auth
         self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
         self._peer_port = settings.advertise_peer_port
@@ -288,6 +290,8 @@ class Access:
             log.warning(
                 "wrong password user=%s from=%s count=%d", shown, client.link.address, count
             )
+        if self._is_witness and not (user and user.needs_password):
+            raise WrongPasswordError(UNKNOWN_AT_WITNESS)
         raise WrongPasswordError
 
     def users_changed(self, clients: Sequence[Visitor]) -> None:
@@ -343,8 +347,8 @@ class Access:
             return None
         user = client.user
         if user is None:
-            denial = _ASKER.denial(command, argv)
-            may_ask = denial is None or denial.object == _ASKED_IN_VAIN
+            denial = ASKER.denial(command, argv)
+            may_ask = denial is None or denial.object == ASKED_IN_VAIN
             return None if may_ask and self.answers_nobody else self.why_nobody()
         denial = user.denial(command, argv)
         if denial is None:

@@ -19,7 +19,14 @@ from typing import Final, NamedTuple, TypeVar, cast
 
 from kvstore.client.calls import SessionHandle
 from kvstore.client.login import Login
-from kvstore.errors import AccessError, BadRequestError, KVError, MovedAwayError, ProtocolError
+from kvstore.errors import (
+    UNKNOWN_AT_WITNESS,
+    AccessError,
+    BadRequestError,
+    KVError,
+    MovedAwayError,
+    ProtocolError,
+)
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
@@ -58,6 +65,8 @@ class NodeConnection:
         try:
             for request in ([auth] if auth else []) + select:
                 reply = self.ask(request, time.monotonic() + timeout_s)
+                if isinstance(reply, AccessError) and str(reply) == UNKNOWN_AT_WITNESS:
+                    raise ConnectionError(UNKNOWN_AT_WITNESS)
                 if isinstance(reply, KVError):
                     raise reply
         except BaseException:
@@ -189,7 +198,8 @@ class View(NamedTuple):
             members = {
                 Address(str(member["host"]), int(member["port"])): member["voter"]
                 for member in cast("list[dict[str, str]]", told["members"])
-                if not member.get("stays_learner")  # it is there for the programs of its machine
+                # A learner is there for the programs of its machine, and a witness for none.
+                if not (member.get("stays_learner") or member.get("witness"))
             }
         except (ProtocolError, ValueError, LookupError, TypeError) as error:
             raise ConnectionError(f"no node of a KV store: it answers {reply!r:.80}") from error

@@ -70,7 +70,8 @@ class ClusterManager(ClusterOperator):
 
     ``nodes`` and ``base_port`` say how to found the cluster. Later the record says what there is,
     and ``start`` adds nodes if there are fewer than ``nodes``. ``base_port=None`` takes free ports.
-    ``server_args`` go to every node. Raises ConfigError if the nodes would refuse their settings.
+    With ``witness`` the last of the new nodes is one. ``server_args`` go to every node. Raises ConfigError
+    if the nodes would refuse their settings.
     """
 
     def __init__(
@@ -80,6 +81,7 @@ class ClusterManager(ClusterOperator):
         data_dir: Path = Path("data"),
         server_args: Sequence[str] | None = None,
         *,
+        witness: bool = False,
         spawn: Spawn = psutil.Popen,
         clock: Callable[[], float] = time.monotonic,
         python: str = sys.executable,
@@ -91,7 +93,7 @@ class ClusterManager(ClusterOperator):
         self.data_dir = data_dir
         self.server_script = server_script
         self._python = python
-        self._local = LocalNodes(nodes, base_port, data_dir, server_args, clock)
+        self._local = LocalNodes(nodes, base_port, data_dir, server_args, clock, witness=witness)
         self._processes = Processes(spawn, clock, stop_timeout_s)
         self._restarts: defaultdict[str, Restarts] = defaultdict(Restarts)  # by node id
 
@@ -181,7 +183,8 @@ class ClusterManager(ClusterOperator):
             report(f"The cluster is already running ({runs}).")
             return
         if len(missing) == count:
-            kinds = f"1 primary + {count - 1} secondary"
+            witnesses = sum(node.witness for node in self.nodes)
+            kinds = f"1 primary + {count - 1 - witnesses} secondary" + " + 1 witness" * witnesses
             report(f"Starting KV Store Cluster ({counted(count, 'node')}: {kinds})...")
         else:
             report(f"{count - len(missing)} of {counted(count, 'node')} run already.")
@@ -191,7 +194,7 @@ class ClusterManager(ClusterOperator):
                 # After a restart nobody knows yet who will be elected. Name node1, as at the
                 # founding.
                 first = len(missing) == count and node is self.nodes[0]
-                role = "PRIMARY" if first else "LEARNER" if node.learner else "SECONDARY"
+                role = "PRIMARY" if first else node.role
                 report(f"Starting {node.node_id} on port {node.port} ({role})...")
                 started.append(node)
                 if founding and first:
@@ -468,11 +471,13 @@ class ClusterManager(ClusterOperator):
         learner: bool = False,
         report: Report = print,
         progress: Report = silent,
+        *,
+        witness: bool = False,
     ) -> None:
         """Start one more node, on the next free port, and wait until it is a voter.
 
-        With ``learner`` it never votes: then wait until it has caught up. Raises ManagerError if it
-        fails, and takes the node back.
+        With ``learner`` it never votes: then wait until it has caught up. A ``witness`` has no data.
+        Raises ManagerError if it fails, and takes the node back.
         """
         self.check_founded()
         with self._exclusively(report):
@@ -483,10 +488,12 @@ class ClusterManager(ClusterOperator):
                     f"{node_id} already exists, at {member.host}:{member.port}. If its data or its machine is "
                     "lost: --action replace"
                 )
+            if witness:
+                _check_room_for_witness(status)
             for node in self.nodes:
                 if node.node_id == node_id:  # it was removed, but is still in our record
                     report(self._forget(node))
-            node = self._local.new_node(node_id, learner=learner)
+            node = self._local.new_node(node_id, learner=learner, witness=witness)
             try:
                 self._bring_in(node, report, progress)
             except ManagerError as error:
@@ -521,18 +528,18 @@ class ClusterManager(ClusterOperator):
                     "use --action remove, then --action add"
                 )
             self._check_may_lose(node_id, status)
-            new = node or self._local.new_node(node_id)
+            new = node or self._local.new_node(node_id, witness=bool(member and member.witness))
             self._take_out(node_id, report, progress)
             self._bring_in(new, report, progress)
 
     def _bring_in(self, node: Node, report: Report, progress: Report) -> None:
         """Start a new member, and wait until it is ready."""
         self._local.remember(node)  # first: an unrecorded process would be forgotten
-        role = "LEARNER" if node.learner else "SECONDARY"
-        report(f"Starting {node.node_id} on port {node.port} ({role})...")
+        report(f"Starting {node.node_id} on port {node.port} ({node.role})...")
         self._spawn(node)
         status = self._await_ready([node], self._clock() + self._timeout_s, progress)
         what = "has caught up, and stays a learner" if node.learner else "is a voter"
+        what = "is the witness" if node.witness else what
         report(f"{node.node_id} {what}; {status.tolerance}.")
 
     def _take_back(self, node_id: str, report: Report) -> None:
@@ -748,6 +755,16 @@ class ClusterManager(ClusterOperator):
             pid = self._spawn(node)
             restarts.due, restarts.started = None, now
             yield f"{node.node_id} was restarted with pid {pid}."
+
+
+def _check_room_for_witness(status: ClusterStatus) -> None:
+    """Raises ManagerError unless a witness can be added."""
+    if other := next((member for member in status.members if member.witness), None):
+        raise ManagerError(f"{other.node_id} is the witness already, and a cluster has only one")
+    if status.voters < 2:
+        raise ManagerError(
+            "one node and a witness are worse than one node: first add a second node with data"
+        )
 
 
 def _answers(member: MemberRow) -> bool:

@@ -32,13 +32,14 @@ from raft.disk import sync, sync_directory
 from raft.membership import VOTERS_MAX
 
 NODES_DEFAULT: Final = 3
+NODES_WITH_WITNESS_MIN: Final = 3
 RECORD_FORMAT: Final = 2  # format 1 held a number of nodes instead of the nodes
 LOCK_TIMEOUT_S: Final = 5.0
 LOCK_POLL_S: Final = 0.05
 # The manager gives these flags to the nodes itself, so a user must not.
 OWN_FLAGS: Final = (
     *("--node-id", "--port", "--peer-port", "--data-dir", "--join"),
-    *("--primary", "--bootstrap-expect", "--learner", "--restore-from"),
+    *("--primary", "--bootstrap-expect", "--learner", "--witness", "--restore-from"),
     *("--advertise-port", "--advertise-peer-port"),  # they would be the same for all nodes
 )
 
@@ -59,6 +60,12 @@ class Node:
     http_port: int | None = None
     unix_socket: Path | None = None
     page: str | None = None  # the URL of its page for browsers
+    witness: bool = False  # votes, and has no data
+
+    @property
+    def role(self) -> str:
+        """What it is unless it is elected."""
+        return "WITNESS" if self.witness else "LEARNER" if self.learner else "SECONDARY"
 
     @property
     def port(self) -> int:
@@ -166,6 +173,11 @@ class NodeRecord(NamedTuple):
 
     port: int
     learner: bool = False
+    witness: bool = False
+
+    @classmethod
+    def of(cls, node: Node) -> NodeRecord:
+        return cls(node.port, node.learner, node.witness)
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +203,9 @@ class Record:
                     "only: use the version that wrote it, or another --data-dir"
                 )
             records = {
-                str(node_id): NodeRecord(int(node["port"]), bool(node["learner"]))
+                str(node_id): NodeRecord(
+                    int(node["port"]), bool(node["learner"]), bool(node.get("witness"))
+                )
                 for node_id, node in record["nodes"].items()
             }
             return Record(
@@ -241,7 +255,8 @@ def environment() -> dict[str, str]:
 class LocalNodes:
     """The recorded nodes, or, before a cluster is founded, the nodes that it will have.
 
-    ``base_port=None`` takes the recorded port, or free ones. Raises ConfigError if the nodes would
+    ``base_port=None`` takes the recorded port, or free ones. With ``witness`` the last new node is one.
+    Raises ConfigError if the nodes would
     refuse their settings, and ManagerError if these contradict the record.
     """
 
@@ -252,11 +267,18 @@ class LocalNodes:
         data_dir: Path,
         server_args: Sequence[str] | None,
         clock: Callable[[], float] = time.monotonic,
+        *,
+        witness: bool = False,
     ) -> None:
         if count is not None and not 1 <= count <= VOTERS_MAX:
             raise ConfigError(
                 f"--nodes: a cluster has 1 to {VOTERS_MAX} voters, not {count}. For more copies of the "
                 "data, add learners (--action add --learner)"
+            )
+        if witness and count is not None and count < NODES_WITH_WITNESS_MIN:
+            raise ConfigError(
+                f"--witness needs --nodes {NODES_WITH_WITNESS_MIN} or more: two have the data, and the "
+                "last one is the witness"
             )
         for word in server_args or ():
             if (flag := word.partition("=")[0]) in OWN_FLAGS:
@@ -269,6 +291,7 @@ class LocalNodes:
         self.nodes: tuple[Node, ...] = ()
         self._clock = clock
         self._count = count
+        self._wants_witness = witness
         self._base_port = base_port
         self._given_args = None if server_args is None else tuple(server_args)
         self._held_args: tuple[str, ...] = ()  # that the nodes were last started with
@@ -288,7 +311,12 @@ class LocalNodes:
             if self._base_port is None:
                 self._base_port = free_ports(count)[0]
             numbers = range(1, count + 1)
-            records = {f"node{n}": NodeRecord(self._base_port + n - 1) for n in numbers}
+            records = {
+                f"node{n}": NodeRecord(
+                    self._base_port + n - 1, witness=self._wants_witness and n == count
+                )
+                for n in numbers
+            }
         else:
             if self._base_port is None:
                 self._base_port = self.record.base_port
@@ -344,6 +372,7 @@ class LocalNodes:
             *([f"--http-port={node.http_port}"] if node.http_port else []),
             *([f"--unix-socket={node.unix_socket}"] if node.unix_socket else []),
             *(["--learner"] if node.learner else []),
+            *(["--witness"] if node.witness else []),
             *(["--primary"] if founds else []),
             *([f"--restore-from={restore_from.resolve()}"] if restore_from else []),
         ]
@@ -379,18 +408,26 @@ class LocalNodes:
         count = self._count or 0
         # A restored cluster has the nodes of the old one at least.
         self._check_record(0 < count < len(self.nodes) and not self.aside)
+        lacks_witness = self._wants_witness and not any(node.witness for node in self.nodes)
+        if lacks_witness and len(self.nodes) >= count:
+            raise ManagerError(
+                f"the cluster in {self.data_dir} has no witness, and a node can't change its role. To add "
+                "one: --action add --witness --node-id NAME. --action remove takes another node out"
+            )
         while self.record is not None and len(self.nodes) < count:
             taken = {node.node_id for node in self.nodes}
             free = (f"node{number}" for number in itertools.count(1))
-            self.remember(self.new_node(next(name for name in free if name not in taken)))
+            node_id = next(name for name in free if name not in taken)
+            is_last = len(self.nodes) + 1 == count
+            self.remember(self.new_node(node_id, witness=lacks_witness and is_last))
 
-    def new_node(self, node_id: str, *, learner: bool = False) -> Node:
+    def new_node(self, node_id: str, *, learner: bool = False, witness: bool = False) -> Node:
         """A node on the next free port after the base port. It is not recorded yet."""
         assert self._base_port is not None
         taken = {node.port for node in self.nodes}
         for port in itertools.count(self._base_port):
             if port not in taken:
-                node = self._node_of(node_id, NodeRecord(port, learner))
+                node = self._node_of(node_id, NodeRecord(port, learner, witness))
                 if all(is_free(node.listen_host, each) for each in (port, node.peer_port)):
                     return node
         raise AssertionError("_node_of() refuses ports that are too high")
@@ -418,6 +455,11 @@ class LocalNodes:
                 f"the manager decides which node creates the cluster: remove `{name}` from "
                 f"{settings.config}"
             )
+        if settings.witness:
+            raise ConfigError(
+                f"not all nodes can be the witness: remove `witness` from {settings.config}, and give "
+                "--witness to the manager"
+            )
         http_port = settings.http_port and settings.http_port + port - self._base_port
         scheme = "https" if settings.tls else "http"
         unix_socket = settings.unix_socket
@@ -434,6 +476,7 @@ class LocalNodes:
             in_memory=settings.in_memory,
             flags=tuple(flags),
             learner=record.learner,
+            witness=record.witness,
             http_port=http_port,
             unix_socket=unix_socket,
         )
@@ -445,7 +488,7 @@ class LocalNodes:
 
     def remember(self, node: Node) -> None:
         """Record the node, in place of an older one of that name."""
-        self._save({**self._node_records(), node.node_id: NodeRecord(node.port, node.learner)})
+        self._save({**self._node_records(), node.node_id: NodeRecord.of(node)})
 
     def forget(self, node: Node, why: str) -> Path | None:
         """Take the node off the record; the new path of its directory, which is kept."""
@@ -536,12 +579,13 @@ class LocalNodes:
         )
 
     def _node_records(self) -> dict[str, NodeRecord]:
-        return {node.node_id: NodeRecord(node.port, node.learner) for node in self.nodes}
+        return {node.node_id: NodeRecord.of(node) for node in self.nodes}
 
     def _save(self, records: Mapping[str, NodeRecord]) -> None:
         assert self.record is not None
         self._count = None  # from now on the record says how many nodes there are
-        in_order = dict(sorted(records.items(), key=lambda item: item[1].port))
+        # The first one founds the cluster after a restore, which no witness can.
+        in_order = dict(sorted(records.items(), key=lambda item: (item[1].witness, item[1].port)))
         self.record = replace(self.record, nodes=in_order)
         self.record.save(self.record_path)
         self.nodes = tuple(self._node_of(node_id, record) for node_id, record in in_order.items())

@@ -171,9 +171,10 @@ class ClusterOperator:
         assert status.primary is not None
         if to == status.primary:
             report(f"{to} is the primary already.")
-        elif status.voters == 1:
+        elif len(status.full_voters) == 1:
+            with_data = " with data" * (status.voters > 1)
             raise ManagerError(
-                f"{status.primary} is the only voter: no other node can be the primary"
+                f"{status.primary} is the only voter{with_data}: no other node can be the primary"
             )
         else:
             self._transfer_leadership(status.primary, to, report, progress)
@@ -220,6 +221,8 @@ class ClusterOperator:
             return
         if status.voters == 1:
             raise ManagerError(f"{node_id} is the last voter: --action stop ends the cluster")
+        if status.full_voters == [node_id]:
+            raise ManagerError(f"{node_id} is the last voter with data: add another node first")
         if reason := risk(status, node_id, voters=status.voters - 1):
             raise ManagerError(f"{node_id} is not removed now: without it, {reason}")
 
@@ -236,6 +239,10 @@ class ClusterOperator:
             raise ManagerError(
                 "no node answers at the addresses in --endpoints. Name another node of the cluster"
                 f"{otherwise}. If none answers, see {manual.LOST_QUORUM}"
+            )
+        if status.stranded:
+            raise ManagerError(
+                f"the cluster does not serve: {status.stranded}{otherwise}. See {manual.STRANDED}"
             )
         if not status.healthy or not status.members:
             self.check_founded()  # only now: nodes that were started by hand have no record
@@ -307,13 +314,13 @@ class ClusterOperator:
         progress: Report = silent,
     ) -> None:
         """Set the keys that match to what they were at a past moment."""
-        nodes = [row.address for row in self._need_primary().nodes if row.alive]
+        nodes = [row.address for row in self._need_primary().with_data]
         past = PastState(places or self.restore_places, at, report, progress)
         point_in_time.put_back(past, pattern, nodes, current_login(), report, progress)
 
     def take_over(self, source: str, report: Report = print, *, force: bool = False) -> None:
         """Copy the strings of a running Redis, which the URL ``source`` names, or a file of lines."""
-        nodes = [row.address for row in self._need_primary().nodes if row.alive]
+        nodes = [row.address for row in self._need_primary().with_data]
         transfer.take_over(source, nodes, current_login(), report, force=force)
 
     def move(self, target: str, report: Report = print, *, only_look: bool = False) -> None:
@@ -325,8 +332,8 @@ class ClusterOperator:
         move.move_back(target, self._source(), report)
 
     def _source(self) -> Source:
-        """All nodes that answer. Raises ManagerError if there is no primary."""
-        rows = [row for row in self._need_primary().nodes if row.alive]
+        """All nodes with data that answer. Raises ManagerError if there is no primary."""
+        rows = self._need_primary().with_data
         rows.sort(key=lambda row: row.role == "PRIMARY")  # it has enough to do
         return Source([row.address for row in rows], current_login())
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from kvstore import manual
 from kvstore.manager.client_port import LoginError, ask
 from kvstore.manager.reports import counted
 from kvstore.settings.address import Address
@@ -57,6 +58,7 @@ class NodeRow:
     restorable_since_ms: int | None = None  # a restore can go back to there, in Unix time
     config_set: Mapping[str, str] = field(default_factory=dict)  # settings that hold at all nodes
     locked: bool = False  # it answers, but does not let us in
+    witness: bool = False  # it votes, and has no data
 
     @property
     def address(self) -> Address:
@@ -92,7 +94,8 @@ class NodeRow:
             term=int(number("term")),
             commit_index=int(number("commit_index")),
             applied_index=int(number("applied_index")),
-            keys=int(number("keys")),
+            keys=None if status.get("role") == "WITNESS" else int(number("keys")),
+            witness=status.get("role") == "WITNESS",
             uptime_seconds=number("uptime_seconds"),
             member_id=str(status.get("member_id")),
             # Empty until the node has founded or joined a cluster.
@@ -120,6 +123,8 @@ class MemberRow:
     voter: bool
     snapshot: float | None = None  # the share of a snapshot that it has received, while it gets one
     stays_learner: bool = False
+    witness: bool = False
+    link: str = ""  # from the primary to it: "up", or why not
 
     @property
     def address(self) -> Address:
@@ -161,6 +166,13 @@ class ClusterStatus:
         return bool(answering) and not any(node.cluster_id for node in answering)
 
     @property
+    def stranded(self) -> str:
+        """Why the witness and the other nodes that run are not enough, and what to start; else ""."""
+        troubles = (node.trouble or "" for node in self.nodes if self.primary is None)
+        told = next((text for text in troubles if manual.STRANDED in text), "")
+        return told.partition(f". See {manual.STRANDED}")[0]
+
+    @property
     def committed(self) -> int:
         """The highest entry that is known to be committed in this cluster."""
         return max((node.commit_index or 0 for node in self.nodes if not node.problem), default=0)
@@ -168,6 +180,16 @@ class ClusterStatus:
     @property
     def voters(self) -> int:
         return sum(member.voter for member in self.members)
+
+    @property
+    def full_voters(self) -> list[str]:
+        """The names of the voters that have the data."""
+        return [member.node_id for member in self.members if member.voter and not member.witness]
+
+    @property
+    def with_data(self) -> list[NodeRow]:
+        """The nodes that are alive, but for the witness."""
+        return [node for node in self.nodes if node.alive and not node.witness]
 
     @property
     def following(self) -> frozenset[str]:
@@ -211,7 +233,7 @@ class ClusterStatus:
                 found.append(f"{node.node_id} is copying the data: {node.installing:.0%}")
             elif not (node.voter or node.learner):
                 found.append(f"{node.node_id} is not a voter yet")
-            elif (node.applied_index or 0) < committed:
+            elif (node.applied_index or 0) < committed and not node.locked:
                 applied = f"{node.applied_index} of {committed} entries"
                 found.append(f"{node.node_id} has applied {applied}")
             elif node.voter and not node.follows:
@@ -231,7 +253,8 @@ class ClusterStatus:
     def judged(self, committed: int) -> ClusterStatus:
         """The status with its flaws. A node that has not applied ``committed`` lags."""
         flaws = [text for text in self.missing(committed) if text not in (_NO_PRIMARY, NOT_JOINED)]
-        flaws += [f"{node.node_id} reports: {node.trouble}" for node in self.nodes if node.trouble]
+        if not self.stranded:  # which the verdict says, once
+            flaws += [f"{n.node_id} reports: {n.trouble}" for n in self.nodes if n.trouble]
         return replace(self, flaws=tuple(flaws))
 
 
@@ -286,6 +309,8 @@ def _members_known_to(address: Address) -> tuple[MemberRow, ...]:
                     *(m["node_id"], m["member_id"], m["host"], m["port"], m["voter"]),
                     snapshot=m.get("snapshot"),
                     stays_learner=bool(m.get("stays_learner")),
+                    witness=bool(m.get("witness")),
+                    link=str(m.get("link")),
                 )
                 for m in members
             )
@@ -315,7 +340,9 @@ def summarize(
         member = by_id.get(node.member_id) if node.member_id else by_name.get(node.node_id)
         if member:
             learner = node.learner or member.stays_learner
-            node = replace(node, installing=member.snapshot, learner=learner)
+            node = replace(
+                node, installing=member.snapshot, learner=learner, witness=member.witness
+            )
         if primary and node.cluster_id in (None, primary.cluster_id):
             node = replace(node, voter=_is_voter(node, members))
         if primary and node.cluster_id:
@@ -326,7 +353,10 @@ def summarize(
             hears = node.term == primary.term and node.role != "CANDIDATE" and node.knows_primary
             follows = bool(node.voter) and hears
             node = replace(node, lag=max(0, behind), follows=follows)
-            following += follows
+        elif member and member.witness and node.locked and member.link == "up":
+            # It knows no users but the default one, so the primary's word has to do.
+            node = replace(node, problem=None, follows=member.voter)
+        following += node.follows
         rows.append(node)
     majority = voters // 2 + 1
     tolerated = following - majority

@@ -49,6 +49,8 @@ def verdict(status: ClusterStatus) -> Text:
         return Text("Not known: the nodes answer, but refuse access.", style=_BAD)
     if not status.healthy:
         why = NOT_JOINED if status.is_waiting else "no majority of the voters follows a primary"
+        if stranded := status.stranded:
+            why = stranded
         if status.primary and not status.row(status.primary).serving:
             why = f"{status.primary} is primary, but can't serve now"
         return Text(f"Not healthy: {why}.", style=_BAD)
@@ -67,6 +69,8 @@ def _advice(status: ClusterStatus) -> list[str]:
         ]
     if not status.is_known:
         return [f"What to do: {manual.SECURITY}"]
+    if status.stranded:
+        return [f"What to do: {manual.STRANDED}"]
     if not status.healthy:
         return [f"What to do: {manual.MESSAGES if status.is_waiting else manual.LOST_QUORUM}"]
     if status.degraded:
@@ -143,7 +147,7 @@ def _state(node: NodeRow) -> str:
     if node.installing is not None:
         return f"loads {node.installing:.0%}"
     if node.locked:
-        return "no access"
+        return "no access" if node.problem else "WITNESS"
     return node.role or ("down" if node.managed and not node.alive else "no answer")
 
 

@@ -42,11 +42,13 @@ SUFFIX: Final = ".backup"
 def is_chosen(status: NodeStatus) -> bool:
     """Whether this node makes the backups now: of the members that it reaches, the first follower.
 
-    No learner does: those that serve the programs of their machines may have no ``--backup-every``.
+    No learner does: those that serve the programs of their machines may have no ``--backup-every``. Nor
+    does the witness, which has no data.
     """
     if not status.is_serving:
         return False
-    there = [m for m in status.members if m.link in ("", "up") and not m.member.stays_learner]
+    able = (m for m in status.members if not (m.member.stays_learner or m.member.witness))
+    there = [m for m in able if m.link in ("", "up")]
     followers = [m for m in there if not m.is_leader] or there
     chosen = min(followers, key=lambda m: m.member.member_id, default=None)
     return chosen is not None and chosen.member.member_id == status.identity.member_id

@@ -11,6 +11,7 @@
 7. --databases asks for more databases than there are. All members are told.
 8. The log that is kept for restores takes too much room. Its oldest part is removed.
 9. CONFIG SET save has asked for a ``dump.rdb`` by now. A thread writes it.
+10. The witness can't give the other node what it lacks. It is logged, with the node to start.
 
 What it wants to know of other nodes it asks them (``kvstore/node/joining.py``).
 """
@@ -48,6 +49,7 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.5
 OTHER_CLUSTERS_INTERVAL_S: Final = 5.0
 CERTIFICATE_INTERVAL_S: Final = 10.0
+STRANDED_LOOKS: Final = 3  # it seems so for a moment whenever two logs are compared
 FIRST_WORD_S: Final = 5.0  # by then a node that was let in has heard from the primary
 
 
@@ -76,6 +78,7 @@ class HealthChecks:
         self._kept_log = KeptLog(service)
         self._memory_trouble = ""
         self._databases_told = ""
+        self._stranded_looks = 0  # in a row
         self._asks_for_certificate_s = 0.0  # the next time (monotonic)
         # When this was last so (monotonic):
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
@@ -94,6 +97,7 @@ class HealthChecks:
             if path := self._files.missing_file():
                 raise FilesGoneError(path)
             self._watch_memory()
+            self._watch_witness()
             self._watch_databases()
             self._watch_passwords()
             self._watch_certificate()
@@ -115,9 +119,18 @@ class HealthChecks:
             log.warning("%s", trouble or "the data takes less than 80 % of --max-memory again")
         self._memory_trouble = trouble
 
+    def _watch_witness(self) -> None:
+        status = None if self._node.has_leader else self._node.status()
+        if status is None or not status.is_stranded:
+            self._stranded_looks = 0
+            return
+        self._stranded_looks += 1
+        if self._stranded_looks == STRANDED_LOOKS:
+            log.error("nothing is served: %s", cluster_commands.raft_trouble(status))
+
     def _watch_databases(self) -> None:
         """Have as many as --databases says, as soon as all members know how."""
-        if not self._node.has_leader or self._service.is_starting:
+        if not self._node.has_leader or self._service.is_starting or self._settings.witness:
             return
         wanted, count = self._settings.databases, self._service.store.databases.count
         told = ""

@@ -32,6 +32,7 @@ ORDINARY_USERS_FROM: Final = 1000  # users with lower ids are the system's
 # How much of a whole small disk one node may plan for. Several nodes may share the disk, and each
 # keeps what it was sent last in its log, in its state, and for a moment in a file beside that.
 LOG_SHARE_MAX: Final = 1 / 64
+WITNESS_LOG_SHARE_MAX: Final = 1 / 4  # it keeps nothing else
 REQUEST_SHARE_MAX: Final = 1 / 16
 
 
@@ -206,7 +207,8 @@ def _fit_disk(settings: Settings) -> Settings:
     Otherwise the log alone could fill it, and a single request could fill what is kept in reserve.
     """
     total_bytes = bytes_total(settings.data_dir)
-    log_bytes = max(LOG_BYTES_MIN, int(total_bytes * LOG_SHARE_MAX))
+    log_share = WITNESS_LOG_SHARE_MAX if settings.witness else LOG_SHARE_MAX
+    log_bytes = max(LOG_BYTES_MIN, int(total_bytes * log_share))
     request_bytes = max(LOG_BYTES_MIN, int(total_bytes * REQUEST_SHARE_MAX))
     fitting = replace(
         settings,

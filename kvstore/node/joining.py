@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from kvstore.errors import AccessError, KVError, NoPrimaryError
+from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
 from kvstore.node.host import is_being_restored, recorded_ports
 from kvstore.protocol.lines import encode_line
 from kvstore.protocol.parser import Item
@@ -127,11 +127,15 @@ class Caller:
         self, address: Address, me: Member, *, redirects: int = 3
     ) -> dict[str, object] | None:
         """The answer to MEMBER JOIN, from the primary if this node names one; None if no node is there."""
-        learner = " LEARNER" if me.stays_learner else ""
+        role = " WITNESS" if me.witness else " LEARNER" if me.stays_learner else ""
         who = f"{me.node_id} {me.member_id} {me.host} {me.port} {me.peer_port} {self.boot_id}"
-        answer = self.ask(address, f"MEMBER JOIN {who}{learner}")
+        answer = self.ask(address, f"MEMBER JOIN {who}{role}")
         if answer is None:
             return None
+        if me.witness and "MEMBER LIST" in str(
+            answer.get("message")
+        ):  # the usage of older programs
+            return {"code": BusyError.code, "message": cluster_commands.NO_WITNESS_YET}
         primary = answer.get("primary")
         if answer.get("code") == "NOT_PRIMARY" and isinstance(primary, dict) and redirects:
             next_address = Address(str(primary["host"]), int(primary["port"]))
@@ -285,8 +289,9 @@ class Lobby:
             me = self._me_locked()
         if not me.may_found:
             places = ", ".join(map(str, self.settings.join))
-            if self.settings.learner:
-                return f"waiting for a cluster at {places}: a learner never creates one. Is --join right?"
+            if self.settings.learner or self.settings.witness:
+                kind = "witness" if self.settings.witness else "learner"
+                return f"waiting for a cluster at {places}: a {kind} never creates one. Is --join right?"
             return f"waiting for a cluster at {places}. To create a new one, start one node with --primary"
         return objection_to_founding(me, answers, self.settings.bootstrap_expect)
 
@@ -408,6 +413,15 @@ def open_identity(disk: ReplicationLog, node_id: str, *, may_be_renamed: bool = 
     return identity
 
 
+def other_role(settings: Settings) -> JoinError:
+    """The error if --witness does not fit the data directory."""
+    its, flag = ("a node with data", "without") if settings.witness else ("a witness", "with")
+    return JoinError(
+        f"{settings.data_dir} belongs to {its}: start it {flag} --witness. Nothing was changed. To give "
+        "this node the other role, move that directory away first: it then joins as a new member"
+    )
+
+
 def check_not_restored(data_dir: Path) -> None:
     """Raises JoinError if another cluster may be about to take the place of what is here."""
     if is_being_restored(data_dir):
@@ -451,6 +465,7 @@ def as_newcomer(identity: Identity, settings: Settings) -> Member:
         peer_port=settings.advertise_peer_port,
         voter=False,
         stays_learner=settings.learner,
+        witness=settings.witness,
     )
 
 

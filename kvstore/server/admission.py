@@ -17,6 +17,7 @@ from kvstore.protocol.arguments import SubcommandError
 from kvstore.protocol.command import Command
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import Argv
+from kvstore.service import witness
 from kvstore.service.clients import Client
 from kvstore.service.script_commands import NOT_IN_LINES
 from kvstore.service.service import Service
@@ -52,6 +53,8 @@ def allowed(client: Client, item: Item) -> Command | KVError:
     if "script" in command.flags and client.language == "lines":
         return BadRequestError(NOT_IN_LINES)
     if not client.may_all and (refusal := client.service.access.refusal(client, command, item)):
+        return refusal
+    if client.service.settings.witness and (refusal := witness.refusal(client, command, item)):
         return refusal
     if command.node_subcommands and item[1].upper() in command.node_subcommands:
         return command.of_node

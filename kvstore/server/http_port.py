@@ -3,7 +3,7 @@
 | path | answers |
 |---|---|
 | ``/livez`` | 200 while the process works |
-| ``/readyz`` | 200 if this node serves by itself or through the primary, else 503 |
+| ``/readyz`` | 200 if this node serves by itself or through the primary, else 503; never on a witness |
 | ``/readyz?primary`` | 200 on the primary alone |
 | ``/metrics`` | ``kvstore/server/metrics.py`` |
 | ``/status.json`` | what CLUSTER answers, and the last hour |
@@ -37,6 +37,7 @@ from kvstore.server.places import Place, Port
 from kvstore.service import cluster_commands
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
+from kvstore.service.witness import NO_DATA
 from kvstore.settings.config import Settings
 from raft.tls import HELLO_BYTE, Certificates
 
@@ -148,6 +149,8 @@ class _Handler(HttpRequest):
     def _ready(self, *, needs_primary: bool) -> None:
         node = self.service.node
         status = node.status()
+        if status.is_witness:
+            raise self.not_ready(NO_DATA)
         if not status.is_serving:
             raise self.not_ready(status.trouble or "no primary is known")
         if needs_primary and not node.is_leader:

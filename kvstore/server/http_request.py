@@ -31,6 +31,7 @@ from kvstore.errors import AccessError
 from kvstore.protocol import commands
 from kvstore.server.connection import RECEIVE_BYTES, STALL_S
 from kvstore.server.places import Place
+from kvstore.service import witness
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
@@ -149,6 +150,10 @@ class HttpRequest(BaseHTTPRequestHandler):
             known = client.user is not None
             status = HTTPStatus.FORBIDDEN if known else HTTPStatus.UNAUTHORIZED
             raise RefusedError(status, str(refusal))
+        if self.service.settings.witness and (
+            refusal := witness.refusal(client, commands.lookup(words), words)
+        ):
+            raise RefusedError(HTTPStatus.MISDIRECTED_REQUEST, str(refusal))
         return client
 
     def not_ready(self, why: str) -> RefusedError:

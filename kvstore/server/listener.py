@@ -119,6 +119,8 @@ class TCPServer(Port):
 
     def step_down(self) -> None:
         """Another node leads: only clients that want the primary itself have to look for it."""
+        if self.service.settings.witness:
+            return  # nobody took it for the primary
         if not self.service.serves_all:
             self.close_clients()
             return

@@ -149,6 +149,7 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
         "Whether this node is the primary.",
         NodeRole.of(status) == NodeRole.PRIMARY,
     )
+    yield "kv_is_witness", "Whether this node is the witness, which has no data.", status.is_witness
     trouble = cluster_fields(service)["trouble"]
     yield "kv_has_trouble", "Whether STATUS names a trouble.", bool(trouble)
     yield "kv_term", "Raft's term.", status.term
@@ -164,10 +165,12 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
 
 
 def _data_gauges(service: Service) -> Iterator[tuple[str, str, float]]:
+    yield "kv_resident_memory_bytes", "Of the process.", resident_bytes()
+    if service.settings.witness:
+        return
     store = service.store
     yield "kv_keys", "In all databases.", len(store)
     yield "kv_data_bytes", "An estimate of what the data takes.", store.memory_bytes
     limit = data_bytes_max(service.settings.memory_bytes_max)
     yield "kv_max_data_bytes", "What --max-memory leaves for the data; 0: no limit.", limit
-    yield "kv_resident_memory_bytes", "Of the process.", resident_bytes()
     yield "kv_state_file_bytes", "The saved state.", service.machine.file_bytes()

@@ -17,8 +17,6 @@ from dataclasses import replace
 from typing import Final
 
 from kvstore.service.service import Service
-from kvstore.state.store import KeyValueStore
-from kvstore.state.upkeep import ANNOUNCED_MASTER
 from raft.membership import MemberId
 from raft.ready import Role
 from raft.status import MemberStatus, NodeStatus
@@ -28,11 +26,6 @@ from raft.status import MemberStatus, NodeStatus
 DEAD_S: Final = 0.1
 CUT_OFF_S: Final = 1.0
 CHANGE_S: Final = 1.0  # until another master is announced, if there is a majority
-
-
-def announced_master(store: KeyValueStore) -> MemberId:
-    """Who is announced; "" if nobody is."""
-    return (store.system_text(ANNOUNCED_MASTER) or b"").decode()
 
 
 def _member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None:
@@ -77,7 +70,7 @@ def without_other_learners(status: NodeStatus) -> NodeStatus:
 def told_status(service: Service) -> NodeStatus:
     """How this node and its cluster are, for Redis' clients."""
     status = without_other_learners(service.node.status())
-    return as_told(status, announced_master(service.store)) if service.serves_all else status
+    return as_told(status, service.signposts.master) if service.full_nodes_serve_all else status
 
 
 def settled_status(service: Service) -> NodeStatus:
@@ -92,6 +85,8 @@ def settled_status(service: Service) -> NodeStatus:
 
 
 def _has_live_master(service: Service, told: NodeStatus) -> bool:
+    if not service.signposts.are_known:
+        return False
     return told.leader is not None and service.node.peers.is_alive(told.leader.member_id)
 
 
@@ -113,7 +108,7 @@ class Announcer:
         if not (service.serves_all and status.role is Role.LEADER and status.is_serving):
             self._missing_since_s = None
             return None
-        me, announced = status.identity.member_id, announced_master(service.store)
+        me, announced = status.identity.member_id, service.signposts.master
         return me if announced != me and self._is_gone(_member(status, announced)) else None
 
     def _is_gone(self, announced: MemberStatus | None) -> bool:

@@ -13,7 +13,7 @@ import json
 import logging
 import struct
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from threading import Semaphore
 from typing import Final, TypeVar
@@ -34,13 +34,14 @@ from kvstore.service.service import Service
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import parse_node_id
+from kvstore.shards import Shard
 from kvstore.state.eviction import has_candidates
 from kvstore.state.memory import data_bytes_max
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_rows import StateDbError
 from kvstore.state.store import KeyValueStore
-from kvstore.version import PROGRAM
+from kvstore.version import PROGRAM, WITNESS_LEVEL
 from raft.entries import encode_entries
 from raft.errors import NotLeaderError, RaftError
 from raft.frames import FrameError, Hello
@@ -53,6 +54,7 @@ from raft.status import MemberStatus, NodeStatus
 log = logging.getLogger(__name__)
 
 MEMORY_WARNING: Final = 0.8  # of --max-memory
+NO_WITNESS_YET: Final = "a witness can join once every node runs version 0.6.0 or later"
 _CHUNK_LENGTH = struct.Struct(">I")
 
 _Value = TypeVar("_Value")
@@ -68,10 +70,13 @@ class NodeRole(StrEnum):
     SECONDARY = "SECONDARY"
     CANDIDATE = "CANDIDATE"  # asks for votes: it knows of no primary
     LEARNER = "LEARNER"  # holds the data, or is catching up; has no vote
+    WITNESS = "WITNESS"  # votes and keeps the newest log; has no data
 
     @classmethod
     def of(cls, status: NodeStatus) -> NodeRole:
         """The role of a node with this status."""
+        if status.is_witness:
+            return cls.WITNESS
         if status.role is Role.LEADER:
             return cls.PRIMARY
         if status.role is not Role.FOLLOWER:
@@ -91,6 +96,11 @@ def memory_trouble(store: KeyValueStore, settings: Settings) -> str:
             f"--max-memory is reached: writes are refused, except deletes. See {manual.DISK_FULL}"
         )
     return f"the data takes {store.memory_bytes / limit:.0%} of --max-memory"
+
+
+def raft_trouble(status: NodeStatus) -> str:
+    """What Raft knows to be wrong, for a person."""
+    return f"{status.trouble}. See {manual.STRANDED}" if status.is_stranded else status.trouble
 
 
 def status(client: Client, argv: Argv) -> Reply:
@@ -120,6 +130,7 @@ def _fields_of(service: Service, status: NodeStatus) -> dict[str, object]:
             service.troubles.texts(),
             service.restorable_since_ms,
             service.live_settings.config_set(),
+            service.signposts.other_shards,
         )
 
 
@@ -127,7 +138,7 @@ def waiting_fields(
     identity: Identity, waits_for: str, settings: Settings, started_s: float
 ) -> dict[str, object]:
     """The answer to STATUS and CLUSTER while this node belongs to no cluster."""
-    status = NodeStatus(identity, waits_for)
+    status = NodeStatus(identity, waits_for, is_witness=settings.witness)
     return _status_fields(status, KeyValueStore(), settings, started_s) | {"members": []}
 
 
@@ -139,13 +150,14 @@ def _status_fields(
     troubles: Iterable[str] = (),
     restorable_since_ms: int | None = None,
     config_set: Mapping[str, str] | None = None,
+    other_shards: Sequence[Shard] = (),
 ) -> dict[str, object]:
     primary = status.leader
     behind = [f"{n} can't keep up with the log: raise --max-log" for n in status.left_behind]
-    moved_to = str(store.other_shards[0].master) if store.other_shards else None
+    moved_to = str(other_shards[0].master) if other_shards else None
     if moved_to:
         behind.append(f"all keys have moved to {moved_to}")
-    trouble = [*troubles, status.trouble, *behind, memory_trouble(store, settings)]
+    trouble = [*troubles, raft_trouble(status), *behind, memory_trouble(store, settings)]
     return {
         "status": "OK",
         "node_id": status.identity.node_id,
@@ -158,11 +170,11 @@ def _status_fields(
         "term": status.term,
         "primary": None if primary is None else address_fields(primary),
         "commit_index": status.commit_index,
-        "applied_index": store.applied_index,
+        "applied_index": status.applied_index if status.is_witness else store.applied_index,
         "first_index": status.first_index,
         "last_index": status.last_index,
         "last_term": status.last_term,
-        "state_hash": f"{store.state_hash:016x}",
+        "state_hash": None if status.is_witness else f"{store.state_hash:016x}",
         "keys": len(store),
         "databases": store.databases.count,
         "moved_to": moved_to,  # the store that has them now
@@ -171,7 +183,7 @@ def _status_fields(
         "failures_tolerated": status.failures_tolerated,
         "serving": status.is_serving,
         "trouble": "; ".join(filter(None, trouble)) or None,
-        "level": store.agreement.level,
+        "level": None if status.is_witness else store.agreement.level,
         "program_level": PROGRAM.level,
         "memory_bytes": store.memory_bytes,
         "restorable_since_ms": restorable_since_ms,
@@ -183,7 +195,7 @@ def _status_fields(
 
 def _member_fields(status: MemberStatus) -> dict[str, object]:
     member = status.member
-    role = "SECONDARY" if member.voter else "LEARNER"
+    role = "WITNESS" if member.witness else "SECONDARY" if member.voter else "LEARNER"
     return {
         "node_id": member.node_id,
         "member_id": member.member_id,
@@ -193,6 +205,7 @@ def _member_fields(status: MemberStatus) -> dict[str, object]:
         "role": "PRIMARY" if status.is_leader else role,
         "voter": member.voter,
         "stays_learner": member.stays_learner,
+        "witness": member.witness,
         "match_index": status.match_index,
         "lag": status.lag,
         "link": status.link,
@@ -241,17 +254,17 @@ def change_members(node: RaftNode, argv: Argv) -> Reply:
     if subcommand == b"REMOVE" and len(argv) == 3:
         _remove(node, _text(argv[2]))
         return json.dumps({"removed": _text(argv[2])}).encode()
-    stays_learner = argv[-1].upper() == b"LEARNER"
-    words = list(map(_text, argv[2:-1] if stays_learner else argv[2:]))
+    role = argv[-1].upper() if argv[-1].upper() in (b"LEARNER", b"WITNESS") else b""
+    words = list(map(_text, argv[2:-1] if role else argv[2:]))
     if subcommand == b"ADD" and len(words) == 4:
-        _announce(node, _newcomer(words[0], new_id(), *words[1:], stays_learner=stays_learner))
+        _announce(node, _newcomer(words[0], new_id(), *words[1:], role=role))
         return _identity_of(node)
     if subcommand == b"JOIN" and len(words) == 6:
-        _admit(node, _newcomer(*words[:5], stays_learner=stays_learner), words[5])
+        _admit(node, _newcomer(*words[:5], role=role), words[5])
         return _identity_of(node)
     raise BadRequestError(
         "usage: MEMBER LIST, MEMBER REMOVE node-id, or MEMBER ADD node-id host port peer-port "
-        "[LEARNER]"
+        "[LEARNER|WITNESS]"
     )
 
 
@@ -289,12 +302,17 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
                 f"{known.node_id} is already running as the same member, at {known.host}:{known.port}: "
                 "never start a copy of a data directory"
             )
+        if newcomer.witness != known.witness:
+            raise BadRequestError(
+                f"{known.node_id} can't change its role: it needs an empty directory"
+            )
         moved = newcomer._replace(voter=known.voter, stays_learner=known.stays_learner)
         if moved != known:
             move(node, moved)
         return
     former = _named(members, newcomer.node_id)
     if former is not None and not node.peers.is_alive(former.member_id):
+        _check_newcomer(node, members.without_member(former.member_id), newcomer)
         log.warning("node=%s returns as a new member: the old one is removed", former.node_id)
         node.change_members(members, members.without_member(former.member_id))
         members = node.settled_membership()
@@ -331,10 +349,20 @@ def _dial_back(node: RaftNode, newcomer: Member, boot_id: str) -> None:
 
 
 def _add(node: RaftNode, members: Membership, newcomer: Member) -> None:
-    objection = members.objection_to(newcomer)
-    if objection:
-        raise BadRequestError(objection)
+    _check_newcomer(node, members, newcomer)
     node.change_members(members, members.with_member(newcomer))
+
+
+def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> None:
+    """Raises BadRequestError if it can't be added to these, or BusyError if not yet."""
+    if objection := members.objection_to(newcomer):
+        raise BadRequestError(objection)
+    if newcomer.witness and node.driver.machine.level < WITNESS_LEVEL:
+        raise BusyError(NO_WITNESS_YET)
+    if (
+        newcomer.witness and len(members.voters) < 2
+    ):  # one node and a witness are worse than one node
+        raise BusyError("a witness can join once two nodes with data vote: start the second one")
 
 
 def move(node: RaftNode, moved: Member) -> None:
@@ -367,7 +395,7 @@ def _named(membership: Membership, node_id: str) -> Member | None:
 
 
 def _newcomer(
-    node_id: str, member_id: str, host: str, port: str, peer_port: str, *, stays_learner: bool
+    node_id: str, member_id: str, host: str, port: str, peer_port: str, *, role: bytes
 ) -> Member:
     return Member(
         _checked_member_id(member_id),
@@ -376,7 +404,8 @@ def _newcomer(
         _parsed(parse_port, port),
         _parsed(parse_port, peer_port),
         voter=False,
-        stays_learner=stays_learner,
+        stays_learner=role == b"LEARNER",
+        witness=role == b"WITNESS",
     )
 
 
@@ -416,6 +445,8 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
         target = _named(node.membership, _text(argv[2]))
         if target is None or not target.voter:
             raise BadRequestError(f"there is no voter {_text(argv[2])}")
+        if target.witness:
+            raise BadRequestError(f"{target.node_id} is the witness: it has no data to serve")
         leads = target.member_id == node.identity.member_id and node.is_leader
         primary = target if leads else node.transfer_leadership(target.member_id)
     else:

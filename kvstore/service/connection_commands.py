@@ -53,6 +53,8 @@ def echo(client: Client, argv: Argv) -> Reply:
 
 def select(client: Client, argv: Argv) -> Reply:
     number, service = parse_database(argv[1]), client.service
+    if service.settings.witness:
+        return OK  # clients say it before they ask where to go
     if service.store.databases.count <= number < service.settings.databases:
         # As ``HealthChecks`` soon would.
         service.proposals.add_databases(service.settings.databases)

@@ -8,6 +8,7 @@ Rule 1: a node that leads names itself only while it can serve. Another one may 
 Rule 2: Sentinel's clients are told of replicas only if every node serves every client. They would
 read from one without saying READONLY first, and a secondary may refuse that. If there is no replica,
 most of them read from the master.
+Rule 3: the witness is a Sentinel, and nothing else. No list of replicas or of a cluster's nodes has it.
 
 The replies have the shapes of Redis 7.0. Pure functions make them from a status in which the master
 leads; the two tables at the end look that up. ``kvstore/server/replicated_state.py`` holds a question
@@ -26,14 +27,14 @@ from kvstore.protocol.commands import crc16_slot
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
 from kvstore.protocol.request_checks import SWITCH_CHANNEL
 from kvstore.service import cluster_commands
-from kvstore.service.announced import announced_master, settled_status, told_status
+from kvstore.service.announced import settled_status, told_status
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
 from kvstore.service.subcommands import Subcommand, Subcommands
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
 from kvstore.shards import SLOTS, Shard, ShardNode
-from raft.membership import Member, MemberId
+from raft.membership import Member, MemberId, Membership
 from raft.ready import Role
 from raft.status import MemberStatus, NodeStatus
 
@@ -80,9 +81,19 @@ def _is_up(member: MemberStatus) -> bool:
     return member.link in ("", "up")  # "": this node itself
 
 
+def _full(status: NodeStatus) -> list[MemberStatus]:
+    """All members but the witness."""
+    return [each for each in status.members if not each.member.witness]
+
+
 def reached_secondaries(status: NodeStatus) -> list[MemberStatus]:
-    """The other members, as far as this node has a link to them."""
-    return [member for member in status.members if member.link == "up"]
+    """The other members that have the data, as far as this node has a link to them."""
+    return [member for member in _full(status) if member.link == "up"]
+
+
+def sure_copies(members: Membership) -> int:
+    """How many voters beside the primary have a committed write for sure. The witness is no copy."""
+    return max(0, members.quorum - 1 - (len(members.voters) - len(members.full.voters)))
 
 
 def offset_of(replica: MemberStatus, status: NodeStatus) -> int:
@@ -117,8 +128,8 @@ def secondaries(status: NodeStatus) -> list[Reply]:
 
 
 def _others(status: NodeStatus) -> list[MemberStatus]:
-    """All members but the master."""
-    return [each for each in status.members if not each.is_leader]
+    """All members that have the data, but the master."""
+    return [each for each in _full(status) if not each.is_leader]
 
 
 def _secondary(status: MemberStatus, master: Member) -> Reply:
@@ -194,7 +205,7 @@ class SwitchNews:
     def look(self) -> None:
         """Called again and again, by one thread."""
         service, (changes, _) = self._service, self._seen
-        seen = service.node.driver.leader_changes, announced_master(service.store)
+        seen = service.node.driver.leader_changes, service.signposts.master
         if seen == self._seen:
             return
         status = told_status(service)
@@ -203,7 +214,7 @@ class SwitchNews:
         self._seen = seen
         # Another node may have led since the last look, and somebody may have been sent there. If
         # that one serves all the same, it does no harm.
-        is_back = seen[0] > changes + 1 and not service.serves_all
+        is_back = seen[0] > changes + 1 and not service.full_nodes_serve_all
         new = Address(master.host, master.port)
         # Clients that asked before this node knew a master wait for news of the first one too.
         old = self._address or new
@@ -211,7 +222,9 @@ class SwitchNews:
             log.info("announced to Redis clients master=%s", master.node_id)
             name = service.settings.service_name
             self._tell(SWITCH_CHANNEL, name, *old, *new)
-            for other in _others(status) if service.serves_all else ():  # node-redis needs these
+            for other in (
+                _others(status) if service.full_nodes_serve_all else ()
+            ):  # node-redis needs these
                 place = Address(other.member.host, other.member.port)
                 self._tell(REPLICA_CHANNEL, "slave", place, *place, "@", name, *new)
         self._address = new
@@ -232,7 +245,7 @@ def _shard(status: NodeStatus) -> list[MemberStatus]:
     """The master, then the other members that this node reaches. Raises NoPrimaryError."""
     if known_primary(status) is None:
         raise NoPrimaryError
-    reached = [m for m in status.members if m.is_leader or _is_up(m)]
+    reached = [m for m in _full(status) if m.is_leader or _is_up(m)]
     return sorted(reached, key=lambda m: not m.is_leader)
 
 
@@ -259,8 +272,8 @@ def shards(status: NodeStatus) -> Reply:
 
 
 def nodes(status: NodeStatus) -> Reply:
-    """A line for each member."""
-    return Verbatim("".join(f"{_node_line(status, each)}\n" for each in status.members))
+    """A line for each member that has the data."""
+    return Verbatim("".join(f"{_node_line(status, each)}\n" for each in _full(status)))
 
 
 def _node_line(status: NodeStatus, each: MemberStatus) -> str:
@@ -289,8 +302,8 @@ def replicas(status: NodeStatus, wanted: str) -> Reply:
     """The lines of all members but the master, if ``wanted`` is its id. Raises BadRequestError."""
     primary = known_primary(status)
     if primary is not None and wanted == redis_id(primary.member_id):
-        return [_node_line(status, m).encode() for m in status.members if m.member != primary]
-    if wanted in (redis_id(m.member.member_id) for m in status.members):
+        return [_node_line(status, m).encode() for m in _full(status) if m.member != primary]
+    if wanted in (redis_id(m.member.member_id) for m in _full(status)):
         raise BadRequestError("The specified node is not a master")
     raise BadRequestError(f"Unknown node {wanted}")
 
@@ -298,7 +311,7 @@ def replicas(status: NodeStatus, wanted: str) -> Reply:
 def info(status: NodeStatus) -> Reply:
     """The state of the cluster as text."""
     is_ok = known_primary(status) is not None
-    return _info(is_ok=is_ok, nodes_count=len(status.members), size=1, epoch=status.term)
+    return _info(is_ok=is_ok, nodes_count=len(_full(status)), size=1, epoch=status.term)
 
 
 def _info(*, is_ok: bool, nodes_count: int, size: int, epoch: int) -> Reply:
@@ -429,7 +442,7 @@ def _where_keys_are(
     """The subcommand with the first reply, or with the other one if another store has all keys."""
 
     def answer(client: Client, argv: Argv) -> Reply:
-        if shards := client.service.store.other_shards:
+        if shards := client.service.signposts.other_shards:
             return elsewhere(shards)
         return here(settled_status(client.service))
 
@@ -449,13 +462,13 @@ def _if_ours(function: _Function) -> _Function:
 
 def _secondaries(client: Client, argv: Argv) -> Reply:
     service = client.service
-    return secondaries(settled_status(service)) if service.serves_all else []
+    return secondaries(settled_status(service)) if service.full_nodes_serve_all else []
 
 
 def _masters(client: Client, argv: Argv) -> list[dict[bytes, Reply]]:
     service = client.service
     name, status = service.settings.service_name, settled_status(service)
-    return masters(status, name, has_replicas=service.serves_all)
+    return masters(status, name, has_replicas=service.full_nodes_serve_all)
 
 
 def _master(client: Client, argv: Argv) -> Reply:
@@ -510,17 +523,18 @@ _SENTINEL: Final = Subcommands(
 
 def _nodes(client: Client, argv: Argv) -> Reply:
     service, settings = client.service, client.service.settings
-    if shards := service.store.other_shards:
-        # Some clients look for themselves in the map. A master without slots gets no request about keys.
-        name = redis_id(service.node.identity.member_id)
-        place = Address(settings.advertise_host, settings.advertise_port)
-        myself = f"{name} {place}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"
+    # Some clients look for themselves in the map. A master without slots gets no request about keys.
+    name = redis_id(service.node.identity.member_id)
+    place = Address(settings.advertise_host, settings.advertise_port)
+    myself = f"{name} {place}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"
+    if shards := service.signposts.other_shards:
         return other_nodes(shards, myself)
-    return nodes(settled_status(service))
+    lines = nodes(settled_status(service))
+    return Verbatim(f"{myself}\n{lines}") if settings.witness else lines
 
 
 def _replicas(client: Client, argv: Argv) -> Reply:
-    if shards := client.service.store.other_shards:
+    if shards := client.service.signposts.other_shards:
         return other_replicas(shards, printable(argv[2]))
     return replicas(settled_status(client.service), printable(argv[2]))
 

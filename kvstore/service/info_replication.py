@@ -32,6 +32,9 @@ def replication(service: Service) -> Mapping[str, object]:
         others = reached_secondaries(status)
         rows: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
         rows |= {f"slave{n}": _secondary(other, status) for n, other in enumerate(others)}
+    elif status.is_witness:  # load balancers send reads to whatever says "slave"
+        rows = {"role": "witness", "connected_slaves": 0}
+        rows |= _link(service, status, known_primary(status))
     else:
         rows = {"role": "slave"} | _link(service, status, known_primary(status))
         rows |= {

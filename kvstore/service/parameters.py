@@ -18,7 +18,7 @@ from kvstore.protocol.arguments import printable
 from kvstore.protocol.notify import parse_classes, show_classes
 from kvstore.scripts.process import SCRIPT_S_MAX
 from kvstore.service.announced import told_status
-from kvstore.service.discovery import is_serving_primary, known_primary
+from kvstore.service.discovery import is_serving_primary, known_primary, sure_copies
 from kvstore.service.redis_settings import (
     FIXED,
     IMMUTABLE,
@@ -194,7 +194,7 @@ def _primary(service: Service) -> str:
 def _sure_replicas(service: Service) -> int:
     """How many others have a write when it is answered."""
     is_sure = service.settings.replication == "quorum"
-    return service.node.status().voters // 2 if is_sure else 0
+    return sure_copies(service.node.membership) if is_sure else 0
 
 
 def _set_sure_replicas(service: Service, text: bytes) -> Put:

@@ -31,6 +31,7 @@ from kvstore.service.discovery import (
     known_primary,
     offset_of,
     reached_secondaries,
+    sure_copies,
 )
 from kvstore.service.info import info
 from kvstore.service.info_memory import memory_stats
@@ -43,7 +44,7 @@ WAIT_S_MAX: Final = 3600.0
 
 
 def wait(client: Client, argv: Argv) -> Reply:
-    """How many other voters hold this connection's last write; waits for ``numreplicas`` of them."""
+    """How many other voters with data hold this connection's last write; waits for ``numreplicas``."""
     wanted = parse_int(argv[1])
     timeout_ms = parse_timeout_ms(argv[2])
     # To Redis 0 means "for ever"; here no thread waits longer than an hour. And, as in Redis, it
@@ -76,20 +77,26 @@ def _count_voters(client: Client, wanted: int) -> int:
     status, index = client.service.node.status(), client.last_write_index
     if status.role is Role.LEADER:
         return sum(
-            m.member.voter and not m.is_leader and (m.match_index or 0) >= index
+            m.member.voter
+            and not (m.is_leader or m.member.witness)
+            and (m.match_index or 0) >= index
             for m in status.members
         )
     if not client.is_served:
         client.service.node.read_barrier()  # raises which node is the primary, or that there is none
     # It is applied here, so a majority has it. Of the others only the primary knows.
-    sure = status.voters // 2
+    sure = sure_copies(client.service.node.membership)
+    if client.service.node.membership.witness_id is not None:
+        sure = max(sure, 1)  # the primary
     if wanted <= sure or status.leader is None:
         return sure
     told = client.service.ask_node(Address(status.leader.host, status.leader.port), "CLUSTER") or {}
     others = [
         member
         for member in cast("Sequence[Mapping[str, Any]]", told.get("members") or ())
-        if member["voter"] and member["member_id"] != status.identity.member_id
+        if member["voter"]
+        and not member.get("witness")
+        and member["member_id"] != status.identity.member_id
     ]
     leads = status.leader.member_id
     held = sum(m["member_id"] == leads or (m["match_index"] or 0) >= index for m in others)
@@ -363,6 +370,8 @@ module: Final = Subcommands(
 
 def role(client: Client, argv: Argv) -> Reply:
     status = told_status(client.service)
+    if status.is_witness:
+        return [b"sentinel", [client.service.settings.service_name.encode()]]
     if is_serving_primary(status):
         replicas: Reply = [
             [m.member.host.encode(), b"%d" % m.member.port, b"%d" % offset_of(m, status)]

@@ -47,6 +47,8 @@ LOCAL_PORTS: Final = (6379, 6380, 6381)  # where a node without --join looks for
 # One request becomes one entry, and one frame between nodes has to carry it.
 REQUEST_BYTES_RANGE: Final = (1024, 64 * 1024**2)
 LOG_BYTES_MIN: Final = 1024**2
+LOG_BYTES: Final = 64 * 1024**2
+WITNESS_LOG_BYTES: Final = 1024**3  # it has to bridge the time in which a full node is down
 EVERY_INTERFACE: Final = ("0.0.0.0", "::")
 # Of --unix-socket. To connect takes the right to write: the node's user has it, and the file's group.
 SOCKET_MODE: Final = 0o660
@@ -85,6 +87,7 @@ class Settings:
     data_dir: Path  # with ``in_memory`` it is in a file system without a disk
     in_memory: bool
     learner: bool
+    witness: bool
     restore_from: Path | None
     replication: Replication
     fsync: Fsync
@@ -157,7 +160,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "node-id",
             "NAME",
             "Name of this node: letters, digits, dots, dashes and underscores.",
-            derived="node1; with --bootstrap-expect, and for a learner that finds its own address, the "
+            derived="node1; witness for a witness; with --bootstrap-expect, and for a learner that finds its own address, the "
             "advertised address, such as 10.0.0.1-6379",
         ),
         Setting(
@@ -250,6 +253,13 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "",
             "Join as a learner: a full copy of the data that never votes, for the programs on this "
             "machine. No effect on a node that is a member already.",
+            "false",
+        ),
+        Setting(
+            "witness",
+            "",
+            "Be the witness: a voter that keeps the newest log but no data, for a small third machine "
+            "beside two good ones. It serves no clients. Give this flag at every start of the node.",
             "false",
         ),
         Setting(
@@ -387,7 +397,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "Size of the log on disk, at least 1MiB. When it is reached, the node saves its state and "
             "deletes the old part of the log. A node that was down for longer than the log reaches back "
             "copies the whole state.",
-            "64MiB",
+            derived=f"{LOG_BYTES >> 20}MiB; {WITNESS_LOG_BYTES >> 30}GiB for a witness",
         ),
     ),
     "Backups": (

@@ -32,10 +32,12 @@ from kvstore.settings.config import (
     EVERY_INTERFACE,
     GROUPS,
     LOCAL_PORTS,
+    LOG_BYTES,
     MEMORY_DIR,
     MEMORY_POLICIES,
     PEER_PORT_OFFSET,
     SETTINGS,
+    WITNESS_LOG_BYTES,
     AddressNotHereError,
     ConfigError,
     Setting,
@@ -287,10 +289,15 @@ def _build(raw: Mapping[str, _Raw]) -> Settings:
         its.data_dir = its.data_dir or home / f"learner-{its.port}"
     # All these nodes may have the same command line, so the name is the address.
     is_named_by_address = its.bootstrap_expect or finds_address
-    its.node_id = its.node_id or (_name_of(here) if is_named_by_address else "node1")
+    usual_name = "witness" if its.witness else "node1"
+    its.node_id = its.node_id or (_name_of(here) if is_named_by_address else usual_name)
     its.bootstrap_expect = its.bootstrap_expect or 0
     its.data_dir = its.data_dir or home / its.node_id
     its.election_timeout_min_s, its.election_timeout_max_s = its.election_timeout
+    if its.log_bytes_max is None:
+        its.log_bytes_max = WITNESS_LOG_BYTES if its.witness and not its.in_memory else LOG_BYTES
+    if its.witness:  # it may share its settings with the others, but has nothing to back up
+        its.backup_every_s = its.backup_log_s = 0.0
     its.backup_every_s = its.backup_every_s or 0.0
     its.backup_to = its.backup_to or its.data_dir.parent / "backups"
     if its.in_memory or not its.backup_every_s:

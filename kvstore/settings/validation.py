@@ -65,8 +65,20 @@ def check_relations(settings: Settings) -> None:
         raise ConfigError("--in-memory keeps nothing on disk: use either it or --data-dir")
     if settings.restore_from is not None and not settings.primary:
         raise ConfigError("--restore-from creates a cluster: add --primary")
+    _check_witness(settings)
     _check_backup_log(settings)
     _check_limits(settings)
+
+
+def _check_witness(settings: Settings) -> None:
+    if settings.witness and settings.learner:
+        raise ConfigError("--witness votes, and --learner never does: use only one of them")
+    if settings.witness and (settings.primary or settings.bootstrap_expect):
+        flag = "--primary" if settings.primary else "--bootstrap-expect"
+        raise ConfigError(
+            f"a witness has no data, so it can't create a cluster: leave out {flag} here. Give "
+            "--bootstrap-expect 2 to the two other nodes, and the witness joins them"
+        )
 
 
 def _check_limits(settings: Settings) -> None:

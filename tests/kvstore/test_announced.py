@@ -15,12 +15,11 @@ from kvstore.service.announced import (
     CUT_OFF_S,
     DEAD_S,
     Announcer,
-    announced_master,
     as_told,
     without_other_learners,
 )
 from kvstore.service.discovery import known_primary
-from kvstore.state.upkeep import announcement
+from kvstore.state.upkeep import ANNOUNCED_MASTER, announcement
 from kvstore.version import PROGRAM
 from raft.membership import Identity, Member, MemberId
 from raft.ready import Role
@@ -124,7 +123,7 @@ class Scene:
 
     def announce(self, name: MemberId) -> None:
         write(self.node.store, *announcement(self.node.store, name), stamp_ms=0)
-        assert announced_master(self.node.store) == name
+        assert self.node.store.system_text(ANNOUNCED_MASTER) == name.encode()
 
 
 @pytest.fixture
@@ -273,7 +272,7 @@ def test_announcement_when_another_one_came_first_then_it_does_nothing(scene: Sc
     late = announcement(scene.node.store, "m3")
     scene.announce("m1")
     write(scene.node.store, *late, stamp_ms=0)
-    assert announced_master(scene.node.store) == "m1"
+    assert scene.node.store.system_text(ANNOUNCED_MASTER) == b"m1"
 
 
 # ---- Three nodes ---------------------------------------------------------------------------------

@@ -90,6 +90,9 @@ class FakeHost:
         index = self.applied_index
         return index, self.machine.begin_save(Snapshot(index, 1, Membership(), 0))
 
+    def position_for(self, member_id: MemberId, index: int) -> None:
+        """No follower is a witness."""
+
     def drop_log(self, index: int) -> None:
         self.did.append("log dropped")
         self._disk.drop_before(index)

@@ -36,12 +36,16 @@ class Audits:
 
     def lie(self, server: SimServer) -> None:
         """Let a server report a wrong hash from now on. Only a restart ends that."""
+        if server.core.is_witness:
+            return
         self._cluster.say(f"the state of {server.name} differs")
         server.lie = self._cluster.rng.choice((1, 1, 2))  # often several in the same way
 
     def compare(self, server: SimServer) -> None:
         """Ask the others, as leader; answer the leader's question, as follower."""
         core, audit, question = server.core, server.audit, server.audit.question
+        if core.is_witness:
+            return
         if server.lie:
             self._differed_at[server.name] = self._cluster.now
         applied_index, reports = server.applied_index, []
@@ -85,7 +89,7 @@ class Audits:
         # The leader may know of other members than this server.
         return any(
             not members.has_quorum(voter for voter in members.voters if voter not in differ)
-            for members in (other.core.membership for other in cluster.servers.values())
+            for members in (other.core.membership.full for other in cluster.servers.values())
         )
 
     def _restart(self, server: SimServer) -> None:

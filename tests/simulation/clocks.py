@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final
 from raft.clock import STEP_MS, ClusterClock
 from raft.core import RaftCore
 from raft.messages import ClockReport
-from raft.ready import Role
 from tests.simulation.world import TICK_MS, World
 
 if TYPE_CHECKING:
@@ -120,7 +119,7 @@ class Clocks:
         If all servers were down, what they had found out since then is lost, which counts as an
         error.
         """
-        if self._ahead_ms is not None:
+        if self._ahead_ms is not None and not server.core.is_witness:
             missed_ms = abs(self._ahead_ms + server.store.agreement.clock_offset_ms)
             self._missed_ms = max(self._missed_ms, missed_ms)
 
@@ -162,7 +161,7 @@ class Clocks:
     def watch(self, server: SimServer) -> None:
         """Judge the time of a leader, which is the time that counts."""
         cluster, core = self._cluster, server.core
-        if core.role is not Role.LEADER or core.term < self._term or cluster.has_level_1:
+        if not core.leads or core.term < self._term or cluster.has_level_1:
             return
         if not server.cluster_clock.is_sure:
             return  # it must first apply what earlier leaders have said of the time

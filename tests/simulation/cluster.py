@@ -8,6 +8,7 @@ Rule 1: after every step of every server the invariants are checked
 Rule 2: a crash loses what the disk has not synced, keeps it, or keeps a part of it, by chance.
 Rule 3: a server meets entries and states that its program does not understand only after a
 downgrade, and never leads with such a state.
+Rule 4: in every fourth history one server is a witness. Its store stays empty.
 
 ``tests/simulation/history.py`` says what happens to the cluster. The parts of the world around it:
 
@@ -37,7 +38,7 @@ from itertools import chain, islice
 from kvstore.data.changes import Slice
 from kvstore.state.payload import decode_payload, restamped
 from kvstore.state.store import Flush, Result
-from kvstore.version import PROGRAM, USERS_LEVEL
+from kvstore.version import PROGRAM, USERS_LEVEL, WITNESS_LEVEL
 from raft.audit import StateAudit
 from raft.clock import ClusterClock
 from raft.core import RaftCore
@@ -119,10 +120,10 @@ def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
     )
 
 
-def _founded(names: str, commands: Sequence[bytes]) -> SimDisk:
+def _founded(name: MemberId, members: Membership, commands: Sequence[bytes]) -> SimDisk:
     """The disk of a founder, whose log begins with the first membership."""
-    disk = SimDisk(Membership())
-    entries = [Entry(1, 1, EntryKind.MEMBERSHIP, membership(names).encode())]
+    disk = SimDisk(Membership(), is_witness=name == members.witness_id)
+    entries = [Entry(1, 1, EntryKind.MEMBERSHIP, members.encode())]
     entries += [Entry(i, 1, EntryKind.COMMAND, data) for i, data in enumerate(commands, 2)]
     disk.write(HardState(1, None), entries)
     return disk
@@ -244,9 +245,16 @@ class SimCluster(World):
         self.names = "abcde"[: self.rng.choice((1, 2, 3, 3, 3, 3, 5, 5, 5))]
 
         self.levels = self.rng.choice(LEVELS)
+        self.has_witness = seed % 4 == 3
+        self.witness_entries = 0  # stay in its log though it has saved a later position
+        if self.has_witness:
+            self.names = "abc" if self.chance(0.8) else "abcde"
+            self.levels = self.rng.choice([each for each in LEVELS if each[0] >= WITNESS_LEVEL])
+            self.witness_entries = self.rng.choice((5, 30, 1000))
         self.machines = {name: Machine(self, self.levels[0], self.levels[0]) for name in self.names}
         first = self.first_payloads(self.machines["a"], is_restored=False)
-        self.disks = {name: _founded(self.names, first) for name in self.names}
+        founders = membership(self.names, witness=self.names[-1] * self.has_witness)
+        self.disks = {name: _founded(name, founders, first) for name in self.names}
         self.servers: dict[MemberId, SimServer] = {}
         self.retired: set[MemberId] = set()  # servers that were removed and have ended
         self.invariants = Invariants(self, self.names)
@@ -436,6 +444,11 @@ class SimCluster(World):
         if server.role is Role.LEADER:
             self.counts["steps down"] += server.term == core.term
             self.service.leadership_lost(server)
+        elif core.role is Role.LEADER and core.is_witness:
+            committed, others = self.invariants.committed, self.servers.keys() - {server.name}
+            is_needed = all(self.servers[o].log[: len(committed)] != committed for o in others)
+            self.counts["a witness leads"] += 1
+            self.counts["a witness leads, and alone has all that is committed"] += is_needed
         elif core.role is Role.LEADER:
             self.invariants.require(
                 server.store.agreement.level <= server.program.level,
@@ -534,6 +547,9 @@ class SimCluster(World):
         self.after(server)
 
     def _apply(self, server: SimServer) -> None:
+        if server.core.is_witness:
+            self._skip(server)
+            return
         if server.halt or (server.begun and server.applying):
             return
         first = server.applied_index + 1
@@ -565,6 +581,13 @@ class SimCluster(World):
             server.applying = True
             ticks = self.rng.uniform(0, LONG_ENTRY_TICKS) if server.begun else APPLY_TICKS
             self.later(ticks, server, self._apply_on)
+
+    def _skip(self, server: SimServer) -> None:
+        """A witness only counts what is committed."""
+        for entry in server.log[server.applied_index : server.core.log.commit_index]:
+            self.invariants.before_apply(server, entry)
+            server.applied.append(entry)
+        server.core.applied_to(server.applied_index)
 
     def _apply_entry(self, server: SimServer, logged: Entry, seen: Sequence[Entry]) -> list[object]:
         """As ``StateMachine.apply``, for one entry. It is a command in the place of an end."""
@@ -656,6 +679,9 @@ class SimCluster(World):
             membership_index, members = server.core.membership_at(index)
             snapshot = Snapshot(index, server.core.log.term_at(index), members, membership_index)
             state = SimState(snapshot, tuple(server.applied))
+            if server.core.is_witness:
+                self._next_step(server, self._saved_position, state)
+                return
             # Some rows are taken now, and the rest later, when more entries have been applied.
             flush = server.store.begin_flush()
             slices = flush.slices(nullcontext(), rows_max=2)
@@ -677,14 +703,24 @@ class SimCluster(World):
         self.invariants.on_save(server, state)
         server.disk.save(state)
         self.counts["states saved"] += 1
+        self._drop_log(server, self.tail_entries)
+
+    def _saved_position(self, server: SimServer, state: SimState) -> None:
+        if state.snapshot.index > server.disk.state.snapshot.index:  # else it was sent a later one
+            self.invariants.on_save(server, state)
+            server.disk.save(state)
+            self._drop_log(server, self.witness_entries)
+
+    def _drop_log(self, server: SimServer, tail_entries: int) -> None:
         # The log must still reach back to every state that is being sent. It may end before the
         # saved state, if the others committed faster than this disk wrote. It is cut by segments of
         # 3 entries.
         needed = [sending.index for sending in server.sending.values()]
-        covered = min(state.snapshot.index, server.core.log.stable_index)
-        first = min([covered - self.tail_entries, *needed]) // 3 * 3 + 1
-        if first > server.disk.base[0] + 1:
-            self.say(f"{server.name} drops its log before {first}, state at {state.snapshot.index}")
+        saved_index = server.disk.state.snapshot.index
+        covered = min(saved_index, server.core.log.stable_index)
+        first = min([covered - tail_entries, *needed]) // 3 * 3 + 1
+        if first > server.disk.base[0] + 1 and server.core.may_drop_log:
+            self.say(f"{server.name} drops its log before {first}, state at {saved_index}")
             server.disk.drop_before(first)
             self._next_step(server, self._compacted, first)
 
@@ -702,14 +738,18 @@ class SimCluster(World):
     def send_needless_state(self, server: SimServer, peer: MemberId) -> None:
         """Send a state to a follower that does not need it: a state may come at any time."""
         idle = peer in server.core.leadership.progress and peer not in server.sending
-        if idle and server.disk.state.snapshot.index > 0:
+        if idle and not server.core.is_witness and server.disk.state.snapshot.index > 0:
             self._act(server, self._open_state, peer, server.core.term)
 
     def _open_state(self, server: SimServer, peer: MemberId, term: int) -> None:
         if not self._still_leads(server, term):
             return
         snapshot_id = self.rng.randrange(1, 1 << 64)
-        server.sending[peer] = Sending(snapshot_id, term, server.disk.state, self.chunk_bytes)
+        state = server.disk.state
+        if peer == server.core.membership.witness_id:
+            state = state._replace(content=None)
+            self.counts["positions sent to a witness"] += 1
+        server.sending[peer] = Sending(snapshot_id, term, state, self.chunk_bytes)
         self.counts["snapshots sent"] += 1
         self.invariants.on_open(snapshot_id, server.disk.state)
         self._send_chunk(server, peer, server.sending[peer], CHUNK_RETRIES_MAX)
@@ -778,6 +818,8 @@ class SimCluster(World):
             server.core.answer_chunk(chunk, 0, SnapshotOutcome.INSTALLED)
         else:
             self._end_saving(server, saved=False)
+            if server.core.is_witness:  # a leader that has removed it sends all
+                result = result._replace(content=None)
             server.installing = "a state received"
             server.last_chunk = chunk
             self._next_step(server, self._install, result)

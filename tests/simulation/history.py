@@ -91,7 +91,7 @@ class History(SimCluster):
         self._send_away()
         # Messages of a leader that is gone may still arrive, and keep its followers quiet.
         under_way_ticks = max(0, self.last_arrival - self.now)
-        self._wait(LEADER_TIMEOUTS, self._is_led, "no leader", under_way_ticks)
+        self._await_leader(under_way_ticks)
         self.clients.ask_each([server.name for server in self._present()])
         # There may be no majority without a follower that has to catch up first.
         more_ticks = 2 * (self._entries_behind() + self._chunks_to_come())
@@ -154,7 +154,8 @@ class History(SimCluster):
 
         The clients do not know: they go on with their sessions and versions. The clocks go on too.
         """
-        backups = [None, *self.backups, *(disk.state for disk in self.disks.values())]
+        states = (disk.state for disk in self.disks.values() if not disk.is_witness)
+        backups = [None, *self.backups, *states]
         backup = self.rng.choice([b for b in backups if b is None or b.snapshot.index > 0])
         for server in [*self.servers.values()]:
             self.crash(server)
@@ -195,16 +196,21 @@ class History(SimCluster):
             self.invariants.require(self.now < limit, f"{otherwise} by {limit:.1f}: {roles}")
             self.run_until(self.now + 1)
 
+    def _await_leader(self, more_ticks: float = 0) -> None:
+        if self.has_witness:  # it may have to pass its log on first
+            more_ticks += 2 * self._entries_behind()
+        self._wait(LEADER_TIMEOUTS, self._is_led, "no leader", more_ticks)
+
     def _settle(self) -> None:
         """Wait for a leader, and then until the cluster is at rest."""
-        self._wait(LEADER_TIMEOUTS, self._is_led, "no leader")
+        self._await_leader()
         self._wait(REST_TIMEOUTS, self._is_at_rest, "not at rest", 2 * self._entries_behind())
 
     def _present(self) -> list[SimServer]:
         return [server for name, server in self.servers.items() if name not in self.away]
 
     def _is_led(self) -> bool:
-        return any(server.core.role is Role.LEADER for server in self._present())
+        return any(server.core.leads for server in self._present())
 
     def _is_at_rest(self) -> bool:
         """Whether all logs are equal and applied, and nobody waits for anything.
@@ -215,6 +221,8 @@ class History(SimCluster):
         if len(self.leaders()) != 1:
             return False
         (leader,) = self.leaders()
+        if not leader.core.leads:
+            return False
         last_index = leader.core.log.last_index
         members = leader.core.membership.members
         if {member.member_id for member in members} != self.servers.keys():
@@ -239,10 +247,10 @@ class History(SimCluster):
         If each of them is a message of its own, it takes the server a while to catch up.
         """
         logs = [server.log for server in self.servers.values()]
-        longest = max(logs, key=len)
+        longest = max(logs, key=len, default=[])
         # Logs match up to some entry and differ behind it, so equal entries can be counted.
         shared = [list(map(operator.eq, log, longest)).count(True) for log in logs]
-        return len(longest) - min(shared)
+        return len(longest) - min(shared, default=0)
 
     def _chunks_to_come(self) -> int:
         """The same for the chunks of a leader's state, if it lacks entries that such a server needs."""
@@ -277,7 +285,8 @@ class History(SimCluster):
         """A server whose state differs from the majority's is found, and stops serving."""
         (leader,) = self.leaders()
         server = self.rng.choice([*self.servers.values()])
-        if not leader.core.membership.has_quorum(self.servers.keys() - {server.name}):
+        is_outvoted = leader.core.membership.full.has_quorum(self.servers.keys() - {server.name})
+        if server.core.is_witness or not is_outvoted:
             return
         self.audits.lie(server)
         self._wait(REST_TIMEOUTS, lambda: bool(server.audit.trouble), "a difference stays")
@@ -325,7 +334,7 @@ class History(SimCluster):
             self.run_until(self.now + self.config.heartbeat_ticks * 3)
             self.away = {leader.name}
             self.crash(leader)
-            self._wait(LEADER_TIMEOUTS, self._is_led, "no leader")
+            self._await_leader()
             self.away = set()
             self.restart(leader.name)
             self._settle()
@@ -369,7 +378,7 @@ class History(SimCluster):
         for name in names:
             self.restart(name)
         began = self.now
-        self._wait(LEADER_TIMEOUTS, self._is_led, "no leader")
+        self._await_leader()
         is_early = self.now - began < self.config.election_ticks_min * min(self.good_lengths)
         self.counts["leaders at once after a start of all"] += is_early
         self.counts["starts of all in the calm"] += 1

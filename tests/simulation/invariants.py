@@ -17,6 +17,7 @@ The safety of Raft (figure 3 of the paper), and what it rests on:
 Beside that:
 - A state holds what was committed up to its index, no more and no less (section 7 of the paper).
 - Changes of membership follow section 4 of the thesis, reads section 6.4.
+- A witness takes no write, nobody hands the leadership to it, and nobody names it as the leader.
 - Servers that have applied the same index have the same state hash, and the same parts of long commands.
 - Each write that changes something has the next revision. It is the same on all servers, it is the
   version of the keys that were written, and it never comes again, even in a restored cluster.
@@ -203,6 +204,8 @@ class Invariants:
         if core.role is Role.LEADER:
             self._observe_leader(server)
         self._follow_commit(server)
+        named = self._cluster.disks.get(core.leader.member_id) if core.leader else None
+        self.require(not (named and named.is_witness), f"{server.name} names a witness as leader")
         if core.is_removed:
             self.require(server.name in self.removed, f"{server.name} believes that it was removed")
             self.require(core.role is not Role.LEADER, f"{server.name} leads, though removed")
@@ -285,6 +288,8 @@ class Invariants:
             other = describe_entry(known[0])
             raise ViolationError(f"{server.name} has {describe_entry(entry)}, another {other}")
         led = server.core.role is Role.LEADER and server.core.term == entry.term
+        if led and server.core.is_witness:
+            self.require(entry.kind is EntryKind.NOOP, f"the witness {server.name} takes a write")
         if led and entry.kind in (EntryKind.COMMAND, EntryKind.PART):
             self._cluster.ledger.on_proposed(entry.data)
         if entry.kind is EntryKind.MEMBERSHIP and led:
@@ -374,7 +379,9 @@ class Invariants:
 
     def before_step(self, server: Watched, message: Message) -> None:
         """A server is about to take in a message. Note what is needed to judge its answer."""
-        server.has_heard_leader |= isinstance(message, TimeoutNow)  # that one wants it to stand
+        if isinstance(message, TimeoutNow):
+            server.has_heard_leader = True  # that one wants it to stand
+            self.require(not server.core.is_witness, "the leadership is handed to a witness")
         if isinstance(message, VoteRequest):
             mine = (server.log[-1].term, server.log[-1].index) if server.log else (0, 0)
             if (message.last_term, message.last_index) >= mine:
@@ -452,7 +459,7 @@ class Invariants:
     def on_start(self, server: Watched) -> None:
         """A server has loaded its state."""
         server.began = self._cluster.now
-        if server.applied_index:
+        if server.applied_index and not server.core.is_witness:
             self._compare_hash(server, server.applied_index, server.store.state_hash)
 
     def before_apply(self, server: Watched, entry: Entry) -> None:
@@ -529,7 +536,8 @@ class Invariants:
             (membership_index, membership) == (last.index, Membership.decode(last.data)),
             f"section 7: {server.name}'s state at {index} has another membership",
         )
-        self._check_rows(server, state)
+        if not server.core.is_witness:
+            self._check_rows(server, state)
 
     def _check_rows(self, server: Watched, state: SimState) -> None:
         """The saved rows must be those of the store at that index."""

@@ -8,6 +8,7 @@ Used by ``tests/simulation/cluster.py``.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -51,7 +52,10 @@ class Members:
         name = self.next_name()
         stays_learner = cluster.chance(cluster.habits.stays_learner)
         newcomer = member(name, voter=False, stays_learner=stays_learner)
-        cluster.disks[name] = SimDisk(Membership())
+        if cluster.has_witness and not any(cluster.disks[each].is_witness for each in there):
+            newcomer = member(name, voter=False, witness=True)
+            cluster.counts["witnesses that come later"] += 1
+        cluster.disks[name] = SimDisk(Membership(), is_witness=newcomer.witness)
         cluster.add_machine(name)
         cluster.start_server(name)
         self._join(newcomer)
@@ -101,6 +105,7 @@ class Members:
         core, name = leader.core, newcomer.member_id
         _, members = core.membership_at(core.log.commit_index)
         is_new = core.membership.get(name) is None and self._has_room(leader)
+        is_new &= not (newcomer.witness and core.membership.witness_id)
         if members.get(name) is not None:
             self._admitted.add(name)
         elif is_new and self._change(leader, partial(put_member, core, newcomer)):
@@ -188,7 +193,22 @@ class Members:
             learners = {m.member_id for m in members.members} - voters
             if members.members and 2 * len(voters - gone) <= len(voters | (learners & gone)):
                 return False
-        return True
+        return not cluster.has_witness or self._have_all(gone, settled_index)
+
+    def _have_all(self, gone: set[MemberId], settled_index: int) -> bool:
+        """Whether a full voter that is left has all that is committed, or the witness has what it lacks."""
+        cluster, committed = self._cluster, self._cluster.invariants.committed
+        if not settled_index:
+            return True
+        voters = Membership.decode(committed[settled_index - 1].data).voters
+        held, needed = 0, len(committed)
+        for disk in (cluster.disks[name] for name in voters if name not in gone):
+            if disk.is_witness:  # it may yet drop what is beyond its limit
+                needed = max(disk.base[0], needed - cluster.witness_entries)
+            else:
+                held = max(held, sum(map(operator.eq, disk.found(), committed)))
+        cluster.counts["two of three would not be enough"] += held < needed
+        return held >= needed
 
     def _remove_lost(self, name: MemberId) -> None:
         cluster = self._cluster

@@ -44,10 +44,11 @@ class Pipeline:
     def _write(self) -> None:
         cluster, server = self._cluster, self._server
         if server is None or not server.up:
-            if not cluster.servers:
+            names = sorted(name for name, s in cluster.servers.items() if not s.core.is_witness)
+            if not names:
                 self.think()
                 return
-            server = self._server = cluster.servers[cluster.rng.choice(sorted(cluster.servers))]
+            server = self._server = cluster.servers[cluster.rng.choice(names)]
             self._connection, self._last = next(cluster.numbers), 0
         if cluster.sleeps(server, self._write):
             return

@@ -94,8 +94,9 @@ class Service:
         if server is None:
             self._refuse(request, None)
         elif not cluster.sleeps(server, self.serve, name, request):
-            if server.audit.trouble:
-                self._refuse(request, None)
+            if server.audit.trouble or server.core.is_witness:
+                self._counts["a witness was asked"] += server.core.is_witness
+                self._refuse(request, server.core.serving_id if server.core.is_witness else None)
                 return
             try:
                 self._take_on(server, request)
@@ -108,7 +109,7 @@ class Service:
         leads = server.core.role is Role.LEADER
         for request in requests:
             self._counts[str(error) if leads else "another than the leader was asked"] += 1
-            self._refuse(request, server.name if leads else server.core.leader_id)
+            self._refuse(request, server.name if leads else server.core.serving_id)
 
     def _take_on(self, server: SimServer, request: Request) -> None:
         request.term = server.core.term
@@ -137,7 +138,7 @@ class Service:
             self._counts["plain writes on followers"] += server.core.role is not Role.LEADER
             self._answer(request, reply, revision, (index, 0))
         elif not isinstance(pending.error, OutcomeUnknownError):
-            self._refuse(request, server.core.leader_id)
+            self._refuse(request, server.core.serving_id)
         elif request.client is not None:
             self._tell(request.client.on_silence, request.attempt)
 
@@ -307,12 +308,12 @@ class Service:
                 raise reader.error
             self._read_anywhere(server, request)
         except RaftError:
-            self._refuse(request, server.core.leader_id)
+            self._refuse(request, server.core.serving_id)
 
     def on_question(self, server: SimServer, question: ReadIndexRequest) -> None:
         """A follower asks what its reads have to see."""
         core = server.core
-        if question.term != core.term or core.role is not Role.LEADER or server.audit.trouble:
+        if question.term != core.term or not core.leads or server.audit.trouble:
             return
         request = Request(None, 0, (b"GETS", b""), question=question, term=core.term)
         try:
@@ -373,7 +374,7 @@ class Service:
             and (core.role is not Role.LEADER or core.leadership.room(core.room) is Room.PLENTY),
             f"{server.name} tolerates {core.failures_tolerated} of {most}, or says a disk is full",
         )
-        if core.role is not Role.LEADER:
+        if not core.leads:
             return
         if payloads := server.program.upkeep.due_payloads(server, server.store):
             try:

@@ -185,14 +185,20 @@ class Cluster:
     """Nodes that are all voters when the ``with`` block begins."""
 
     def __init__(
-        self, *server_args: str, nodes: int = 3, server_script: Path = SERVER_SCRIPT
+        self,
+        *server_args: str,
+        nodes: int = 3,
+        witness: bool = False,
+        server_script: Path = SERVER_SCRIPT,
     ) -> None:
+        """With ``witness`` the last node is one."""
         self.directory = Path(tempfile.mkdtemp(prefix="kv-cluster-"))
         self.manager = ClusterManager(
             nodes,
             None,
             self.directory / "data",
             server_args,
+            witness=witness,
             server_script=server_script,
             start_timeout_s=PATIENCE_S,
             stop_timeout_s=PATIENCE_S,
@@ -345,7 +351,7 @@ class Cluster:
             return statuses if level and len(statuses) == len(seen) else None
 
         statuses = self.eventually(level, "all nodes have applied the same index", within_s)
-        hashes = {status["node_id"]: status["state_hash"] for status in statuses}
+        hashes = {s["node_id"]: s["state_hash"] for s in statuses if s["role"] != "WITNESS"}
         assert len(set(hashes.values())) == 1, f"equal index, but different states: {hashes}"
         return statuses[0]
 

@@ -36,6 +36,9 @@ class FakeHost:
     def begin_save(self) -> tuple[int, Callable[[], None]]:
         raise AssertionError("nothing was applied")
 
+    def position_for(self, member_id: MemberId, index: int) -> None:
+        """No follower is a witness."""
+
     def drop_log(self, index: int) -> None:
         self.dropped.append(index)
 

@@ -41,15 +41,22 @@ from raft.waiting import Pending
 CONFIG = RaftConfig(heartbeat_ticks=3, election_ticks_min=10, election_ticks_max=20)
 
 
-def member(name: str, *, voter: bool = True, stays_learner: bool = False) -> Member:
+def member(
+    name: str, *, voter: bool = True, stays_learner: bool = False, witness: bool = False
+) -> Member:
     """The member of this name, which is its id too."""
-    return Member(name, name, "127.0.0.1", 7000, 8000, voter, stays_learner)
+    return Member(name, name, "127.0.0.1", 7000, 8000, voter, stays_learner, witness)
 
 
-def membership(voters: Iterable[str], learners: Iterable[str] = ()) -> Membership:
-    """Members by their one-letter names."""
+def membership(
+    voters: Iterable[str], learners: Iterable[str] = (), witness: str = ""
+) -> Membership:
+    """Members by their one-letter names. One of the voters may be the ``witness``."""
     return Membership(
-        (*(member(v) for v in voters), *(member(name, voter=False) for name in learners))
+        (
+            *(member(v, witness=v == witness) for v in voters),
+            *(member(name, voter=False) for name in learners),
+        )
     )
 
 
@@ -91,7 +98,8 @@ class SimState(NamedTuple):
 class SimDisk:
     """Everything that a server finds again after a crash, which is what it has synced."""
 
-    def __init__(self, founding: Membership) -> None:
+    def __init__(self, founding: Membership, *, is_witness: bool = False) -> None:
+        self.is_witness = is_witness
         self.hard_state = HardState(0, None)
         # The log: entries after the base, which is (index, term).
         self.base = (0, 0)
@@ -191,7 +199,14 @@ class SimDisk:
         )
         memberships = [(membership_index, members), *(c for c in changes if c[0] > index)]
         return RaftCore(
-            member_id, config, log, self.hard_state, memberships, rng, commit_index=index
+            member_id,
+            config,
+            log,
+            self.hard_state,
+            memberships,
+            rng,
+            commit_index=index,
+            is_witness=self.is_witness,
         )
 
     # ---- As fit_log sees it ----
@@ -250,6 +265,7 @@ def server(
     voters: str = "abc",
     *,
     learners: str = "",
+    witness: str = "",
     log: Sequence[Entry] = (),
     term: int | None = None,
     voted_for: str | None = None,
@@ -257,7 +273,7 @@ def server(
     seed: int = 1,
 ) -> RaftCore:
     """A server that has just started. Its term is that of its last entry, unless given."""
-    disk = SimDisk(membership(voters, learners))
+    disk = SimDisk(membership(voters, learners, witness), is_witness=name == witness)
     last_term = log[-1].term if log else 0
     disk.write(HardState(last_term if term is None else term, voted_for), log)
     return disk.start(name, config, random.Random(seed))

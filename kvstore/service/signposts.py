@@ -1,0 +1,79 @@
+"""Where clients are sent: the announced master, and another store that has all keys.
+
+A full node reads both in its store. A witness has none, and yet its answers to Sentinel's and Cluster's
+questions have to be those of the others. So the leader tells it, again and again, as a notice may be lost.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvstore.shards import Shard
+from kvstore.state.handover import HANDOVER, Handover
+from kvstore.state.payload import encode_payload
+from kvstore.state.state_machine import StoreMachine
+from kvstore.state.upkeep import ANNOUNCED_MASTER
+from kvstore.version import WITNESS_LEVEL
+from raft.membership import MemberId
+from raft.node import RaftNode
+
+SIGNPOSTS: Final = b"SIGNPOSTS"  # the first word of such a notice
+REPEAT_S: Final = 0.5
+
+
+class _Heard(NamedTuple):
+    """What a leader had in its store."""
+
+    applied_index: int
+    master: MemberId
+    other_shards: Sequence[Shard]
+
+
+class Signposts:
+    """As this node knows them. Any thread may read them."""
+
+    def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
+        self._node = node
+        self._machine = machine
+        self._heard: _Heard | None = None  # on a witness
+        self._told: Sequence[bytes] = ()  # on a leader
+        self._told_s = 0.0
+
+    @property
+    def are_known(self) -> bool:
+        """False on a witness that has just started."""
+        return self._heard is not None or not self._node.disk.is_witness
+
+    @property
+    def master(self) -> MemberId:
+        """Who is announced; "" if nobody is."""
+        if self._heard is not None:
+            return self._heard.master
+        return (self._machine.store.system_text(ANNOUNCED_MASTER) or b"").decode()
+
+    @property
+    def other_shards(self) -> Sequence[Shard]:
+        """The shards of another store that has all keys now; none if they are here."""
+        return self._machine.store.other_shards if self._heard is None else self._heard.other_shards
+
+    def look(self) -> None:
+        """Tell the witness, if this node leads. Called several times a second, by one thread."""
+        witness_id = self._node.membership.witness_id
+        if witness_id is None or not self._node.is_leader:
+            return
+        store = self._machine.store
+        applied_index = store.applied_index  # first: the texts are no older than this
+        texts = [store.system_text(name) or b"" for name in (ANNOUNCED_MASTER, HANDOVER)]
+        if texts != self._told or time.monotonic() > self._told_s + REPEAT_S:
+            self._told, self._told_s = texts, time.monotonic()
+            notice = encode_payload(0, [SIGNPOSTS, b"%d" % applied_index, *texts])
+            self._node.peers.tell(witness_id, notice, level=WITNESS_LEVEL)
+
+    def hear(self, applied_index: bytes, master: bytes, handover_text: bytes) -> None:
+        """A node has told this witness. It may have ceased to lead without knowing it."""
+        if self._heard is None or self._heard.applied_index <= int(applied_index):
+            handover = Handover.decode(handover_text)
+            shards = handover.shards if handover else ()
+            self._heard = _Heard(int(applied_index), master.decode(), shards)

@@ -1,0 +1,52 @@
+"""What a witness answers, and how it tells a client where to go.
+
+It has no data, and so no users either: it can't know what a client may do. So it answers only questions about
+the nodes, and what libraries send around them. ``raft/witness.py`` has its part in the cluster.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.access.access import ASKED_IN_VAIN, ASKER
+from kvstore.access.users import with_rules
+from kvstore.errors import BadRequestError, KVError, NoPrimaryError, NotPrimaryError
+from kvstore.protocol.command import Command
+from kvstore.protocol.replies import Argv
+from kvstore.service.announced import told_status
+from kvstore.service.clients import Client
+from kvstore.service.cluster_commands import raft_trouble
+
+NO_DATA: Final = "this node is a witness, which has no data"
+
+_ANSWERED: Final = with_rules(
+    ASKER,
+    b"""
+    +status +info +role +help +command +echo +select +readonly +readwrite
+    +cluster -cluster|countkeysinslot -cluster|getkeysinslot +client|id +client|getname +client|info
+    """.split(),
+)
+
+
+def refusal(client: Client, command: Command, argv: Argv) -> KVError | None:
+    """Why this witness does not answer a request, and who does; None if it answers."""
+    denial = _ANSWERED.denial(command, argv)
+    if denial is None or denial.object == ASKED_IN_VAIN or "no_auth" in command.flags:
+        return None
+    service = client.service
+    # In lines only the primary answers.
+    status = service.node.status() if client.language == "lines" else told_status(service)
+    if (primary := status.leader) is None:
+        why = f"{NO_DATA}, and {raft_trouble(status) or 'no primary is known'}"
+        return NoPrimaryError(why) if _follows_hints(client) else BadRequestError(why)
+    text = f"{NO_DATA}: connect to {primary.node_id} at {primary.host}:{primary.port}"
+    if not _follows_hints(client):
+        return BadRequestError(text)
+    error = NotPrimaryError(primary.node_id, primary.host, primary.port)
+    error.args = (text,)
+    return error
+
+
+def _follows_hints(client: Client) -> bool:
+    """Whether it knows what to do after MOVED or CLUSTERDOWN. Other clients get an error for people."""
+    return client.language == "lines" or client.knows_map
