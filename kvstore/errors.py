@@ -16,6 +16,7 @@ from typing import ClassVar, Final, Self
 
 from raft import errors as raft_errors
 
+NO_DATA_AT_WITNESS: Final = "this node is a witness, which has no data"
 # The text of a WrongPasswordError after which another node may let the client in.
 UNKNOWN_AT_WITNESS: Final = (
     "this node is a witness, which knows no users: only the default user with its --password-file"
@@ -96,6 +97,14 @@ class NotPrimaryError(KVError):
     def place(self, slot: int) -> str:
         """Where the keys of this slot are, as HOST:PORT."""
         return f"{self.host}:{self.port}"
+
+
+class WitnessError(NotPrimaryError):
+    """The same at a witness. Clients get it as a NotPrimaryError."""
+
+    def __init__(self, node_id: str, host: str, port: int) -> None:
+        super().__init__(node_id, host, port)
+        self.args = (f"{NO_DATA_AT_WITNESS}: connect to {node_id} at {host}:{port}",)
 
 
 class MovedAwayError(NotPrimaryError):

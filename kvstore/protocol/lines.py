@@ -31,6 +31,7 @@ from kvstore.errors import (
     MovedAwayError,
     NotPrimaryError,
     TooLargeError,
+    WitnessError,
 )
 from kvstore.protocol import commands
 from kvstore.protocol.parser import LINE_BYTES_MAX, Item, refuse_browser, skip_blanks, unescape
@@ -291,7 +292,8 @@ def _error_fields(name: str, error: KVError) -> Fields:
     if isinstance(error, NotPrimaryError) and not isinstance(error, MovedAwayError):
         command = commands.COMMANDS.get(name)
         kind = "Reads" if command is not None and "read" in command.flags else "Writes"
-        fields["message"] = f"This node is not primary. {kind} not allowed."
+        if not isinstance(error, WitnessError):
+            fields["message"] = f"This node is not primary. {kind} not allowed."
         fields["primary"] = {"node_id": error.node_id, "host": error.host, "port": error.port}
     elif isinstance(error, MismatchError):
         fields["version"] = error.version

@@ -30,14 +30,13 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from kvstore.errors import KVError, NoSpaceError
+from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.server import http_changes, http_command
 from kvstore.server.http_request import READ_S, HttpRequest, RefusedError
 from kvstore.server.places import Place, Port
 from kvstore.service import cluster_commands
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
-from kvstore.service.witness import NO_DATA
 from kvstore.settings.config import Settings
 from raft.tls import HELLO_BYTE, Certificates
 
@@ -150,7 +149,7 @@ class _Handler(HttpRequest):
         node = self.service.node
         status = node.status()
         if status.is_witness:
-            raise self.not_ready(NO_DATA)
+            raise self.not_ready(NO_DATA_AT_WITNESS)
         if not status.is_serving:
             raise self.not_ready(status.trouble or "no primary is known")
         if needs_primary and not node.is_leader:

@@ -10,14 +10,18 @@ from typing import Final
 
 from kvstore.access.access import ASKED_IN_VAIN, ASKER
 from kvstore.access.users import with_rules
-from kvstore.errors import BadRequestError, KVError, NoPrimaryError, NotPrimaryError
+from kvstore.errors import (
+    NO_DATA_AT_WITNESS,
+    BadRequestError,
+    KVError,
+    NoPrimaryError,
+    WitnessError,
+)
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv
 from kvstore.service.announced import told_status
 from kvstore.service.clients import Client
 from kvstore.service.cluster_commands import raft_trouble
-
-NO_DATA: Final = "this node is a witness, which has no data"
 
 _ANSWERED: Final = with_rules(
     ASKER,
@@ -37,14 +41,10 @@ def refusal(client: Client, command: Command, argv: Argv) -> KVError | None:
     # In lines only the primary answers.
     status = service.node.status() if client.language == "lines" else told_status(service)
     if (primary := status.leader) is None:
-        why = f"{NO_DATA}, and {raft_trouble(status) or 'no primary is known'}"
+        why = f"{NO_DATA_AT_WITNESS}, and {raft_trouble(status) or 'no primary is known'}"
         return NoPrimaryError(why) if _follows_hints(client) else BadRequestError(why)
-    text = f"{NO_DATA}: connect to {primary.node_id} at {primary.host}:{primary.port}"
-    if not _follows_hints(client):
-        return BadRequestError(text)
-    error = NotPrimaryError(primary.node_id, primary.host, primary.port)
-    error.args = (text,)
-    return error
+    error = WitnessError(primary.node_id, primary.host, primary.port)
+    return error if _follows_hints(client) else BadRequestError(str(error))
 
 
 def _follows_hints(client: Client) -> bool:

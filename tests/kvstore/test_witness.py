@@ -1,0 +1,334 @@
+"""Two full nodes and a witness, as clients and operators see them. node3 is the witness."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from cluster_manager import ClusterManager, ManagerError
+from kvstore import manual
+from kvstore.client import KVStoreClient
+from kvstore.errors import BadRequestError, NotPrimaryError
+from kvstore.manager.ports import free_ports
+from kvstore.manager.reports import silent
+from kvstore.manager.table import verdict
+from kvstore.node.backup_schedule import is_chosen
+from kvstore.settings.config import EXIT_CONFIG, ConfigError
+from kvstore.settings.parsing import parse_settings
+from raft.membership import Identity, Member
+from raft.status import MemberStatus, NodeStatus
+from tests.support.cluster import SHORT_TIMERS, Cluster, Process
+
+WITNESS = "node3"
+FULL = "node1", "node2"
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Cluster]:
+    """No test changes who runs."""
+    with Cluster(*SHORT_TIMERS, f"--http-port={free_ports(3)[0]}", witness=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with Cluster(*SHORT_TIMERS, "--max-log=1MiB", witness=True) as cluster:
+        yield cluster
+
+
+def ask(cluster: Cluster, node_id: str, *words: str) -> Any:
+    with cluster.resp(node_id) as connection:
+        return connection.ask(*words)
+
+
+def fetch(cluster: Cluster, path: str, words: list[str] | None = None) -> tuple[int, str]:
+    """What the witness answers by HTTP."""
+    body = None if words is None else json.dumps(words).encode()
+    request = urllib.request.Request(
+        f"{cluster.node(WITNESS).page}{path}", body, {"Content-Type": "application/json"}
+    )
+    try:
+        with urllib.request.urlopen(request, timeout=30) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+
+
+# ---- Settings ----
+
+
+@pytest.mark.parametrize("flag", ["--learner", "--primary", "--bootstrap-expect=3"])
+def test_witness_with_a_flag_of_another_role_is_refused(flag: str) -> None:
+    with pytest.raises(ConfigError, match=flag.partition("=")[0]):
+        parse_settings(["--witness", flag], {})
+
+
+def test_witness_has_a_long_log_and_makes_no_backups() -> None:
+    settings = parse_settings(["--witness", "--backup-every=1h"], {})
+
+    assert (settings.log_bytes_max, settings.backup_every_s) == (1 << 30, 0)
+    assert parse_settings(["--witness", "--max-log=8MiB"], {}).log_bytes_max == 8 << 20
+
+
+def test_backups_when_the_witness_has_the_first_id_then_the_secondary_makes_them() -> None:
+    members = tuple(
+        MemberStatus(
+            Member(name, name, "h", 1, 2, voter=True, witness=name == "a"),
+            *(name == "b", None, None, "up", None, None, None),
+        )
+        for name in "abc"
+    )
+
+    chosen = [
+        name
+        for name in "abc"
+        if is_chosen(NodeStatus(Identity("", name, name), is_serving=True, members=members))
+    ]
+
+    assert chosen == ["c"]
+
+
+# ---- Clients ----
+
+
+@pytest.mark.cluster
+def test_witness_tells_each_kind_of_client_where_to_go(shared: Cluster) -> None:
+    primary = shared.address(shared.primary())
+
+    in_lines = shared.ask(WITNESS, "GET k")
+    with shared.resp(WITNESS) as connection:
+        plain = connection.ask("GET", "k")
+        connection.ask("CLUSTER", "SLOTS")
+        with_map = connection.ask("GET", "k")
+
+    assert (in_lines["code"], in_lines["primary"]["port"]) == ("NOT_PRIMARY", primary.port)
+    assert type(plain) is BadRequestError
+    assert "witness, which has no data: connect to node" in str(plain)
+    assert isinstance(with_map, NotPrimaryError)
+    assert with_map.port in [shared.address(each).port for each in FULL]
+
+
+@pytest.mark.cluster
+def test_witness_does_nothing_about_data_on_any_road(shared: Cluster) -> None:
+    requests = [
+        *("SET k v", "GET k", "MULTI", "INCR k", "EXEC", "WATCH k", "EVAL return 0", "BLPOP k 0"),
+        *("SUBSCRIBE news", "PSUBSCRIBE *", "PUBLISH news x", "FOLLOW *", "MONITOR", "DBSIZE"),
+        *("ACL SETUSER x on", "CONFIG SET maxmemory 1", "CLIENT PAUSE 9", "CLIENT KILL ID 1"),
+        *("CLUSTER COUNTKEYSINSLOT 1", "SAVE", "SYNC", "WAIT 1 0", "SCRIPT LOAD x", "FAILOVER"),
+        "MEMBER REMOVE node1",
+    ]
+    for first in ("PING", "READONLY"):
+        with shared.resp(WITNESS) as connection:
+            connection.ask(first)
+            alone = [connection.ask(*request.split()) for request in requests]
+            for request in ["GET k"] * 3 + ["PING", *requests]:
+                connection.send(*request.split())
+            replies = connection.replies()
+            piped = [next(replies) for _ in range(4 + len(requests))]
+
+        assert piped.pop(3) == "PONG"
+        assert [reply for reply in alone + piped if "witness" not in str(reply)] == []
+    assert "witness" in fetch(shared, "/command", ["GET", "k"])[1]
+    assert "witness" in shared.ask(WITNESS, "BACKUP WHOLE")["message"]
+
+
+@pytest.mark.cluster
+def test_witness_is_a_sentinel_and_in_no_list_of_replicas(shared: Cluster) -> None:
+    its_port = str(shared.address(WITNESS).port)
+    lists = ["SENTINEL REPLICAS mymaster", "CLUSTER SLOTS", "CLUSTER SHARDS", "INFO replication"]
+
+    for node_id in shared.node_ids:
+        more = ["ROLE", "CLUSTER NODES"] if node_id in FULL else []
+        told = {each: str(ask(shared, node_id, *each.split())) for each in lists + more}
+        assert [each for each, text in told.items() if its_port in text] == []
+        assert len(ask(shared, node_id, "SENTINEL", "REPLICAS", "mymaster")) == 1
+        assert "3 usable" in ask(shared, node_id, "SENTINEL", "CKQUORUM", "mymaster")
+    assert its_port in str(ask(shared, "node1", "SENTINEL", "SENTINELS", "mymaster"))
+    assert ask(shared, WITNESS, "ROLE") == [b"sentinel", [b"mymaster"]]
+    assert b"role:witness" in ask(shared, WITNESS, "INFO", "replication")
+
+
+@pytest.mark.cluster
+def test_witness_names_the_announced_master_when_another_node_leads(shared: Cluster) -> None:
+    question = "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"
+    for _ in FULL:
+        shared.manager.failover(report=silent)
+        shared.in_step()
+
+        assert ask(shared, WITNESS, *question) == ask(shared, "node1", *question)
+
+
+@pytest.mark.cluster
+def test_libraries_that_know_only_the_witness_find_the_data(shared: Cluster) -> None:
+    address = shared.address(WITNESS)
+
+    with KVStoreClient([f"redis://{address}/2"]) as ours:
+        ours.set("ours", 1)
+    sentinel = redis.Sentinel([address])
+    with sentinel.sentinels[0], sentinel.master_for("mymaster") as master:
+        master.set("sentinel", 1)
+        assert master.get("sentinel") == b"1"
+    with redis.RedisCluster(*address) as by_map:
+        assert by_map.get("sentinel") == b"1"
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("node_id", FULL)
+def test_wait_does_not_count_the_witness(shared: Cluster, node_id: str) -> None:
+    with shared.resp(node_id) as connection:
+        connection.ask("SET", "k", "v")
+        shared.in_step()
+
+        assert connection.ask("WAIT", "1", "0") == 1
+        assert connection.ask("WAIT", "2", "20") == 1
+
+
+@pytest.mark.cluster
+def test_http_of_the_witness_shows_the_cluster_and_no_data(shared: Cluster) -> None:
+    paths = "/livez", "/", "/status.json", "/readyz", "/backup", "/changes?keys=*"
+
+    assert [fetch(shared, path)[0] for path in paths] == [200, 200, 200, 503, 421, 421]
+    metrics = fetch(shared, "/metrics")[1]
+    assert {"kv_is_witness 1.0", "kv_up 1.0", "kv_is_primary 0.0"} <= {*metrics.splitlines()}
+    assert "kv_keys " not in metrics
+
+
+# ---- Operators ----
+
+
+@pytest.mark.cluster
+def test_manager_shows_the_witness_and_gives_it_no_work_of_a_full_node(
+    shared: Cluster, tmp_path: Path
+) -> None:
+    manager = shared.manager
+    status = manager.await_ready()
+
+    assert (status.row(WITNESS).role, status.row(WITNESS).keys) == ("WITNESS", None)
+    assert (status.flaws, status.failures_tolerated) == ((), 1)
+    with pytest.raises(ManagerError, match="is the witness"):
+        manager.failover(WITNESS, silent)
+    with pytest.raises(ManagerError, match="witness, which has no data"):
+        manager.rescue(WITNESS, tmp_path / "rescued.kv", silent)
+    with pytest.raises(ManagerError, match="witness already"):
+        manager.add("second", witness=True)
+
+
+@pytest.mark.cluster
+def test_users_that_the_witness_does_not_know_work_all_the_same(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask(cluster, "node1", "ACL", "SETUSER", "ann", "on", ">secret", "~*", "&*", "+@all")
+    cluster.kill("node2")
+    monkeypatch.setenv("KV_USER", "ann")
+    monkeypatch.setenv("KV_PASSWORD", "secret")
+
+    status = cluster.manager.status()
+    seeds = [f"redis://ann:secret@{cluster.address(each)}" for each in (WITNESS, "node1")]
+    with KVStoreClient(seeds) as client:
+        client.set("k", 1)
+
+    assert status.row(WITNESS).locked
+    assert status.healthy
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("node_id", ["node2", WITNESS])
+def test_node_when_started_in_the_other_role_then_ends_and_loses_nothing(
+    cluster: Cluster, node_id: str, tmp_path: Path
+) -> None:
+    cluster.kill(node_id)
+    node, before = cluster.node(node_id), cluster.node(node_id).identity()
+
+    process = Process(tmp_path, *node.flags, *([] if node.witness else ["--witness"]))
+
+    assert process.exit_status() == EXIT_CONFIG
+    assert f"start it {'with' if node.witness else 'without'} --witness" in process.output
+    cluster.heal()
+    assert node.identity() == before
+
+
+def strand_node2(cluster: Cluster) -> None:
+    """Let node1 die while node2 lacks more than the witness has."""
+    with cluster.client() as client:
+        client.set("early", 1)
+        last_index = cluster.in_step()["last_index"]
+        cluster.kill("node2")
+        client.set("late", 1)
+
+        def is_dropped() -> bool:
+            client.set("filler", "x" * 100_000)
+            return bool(cluster.ask(WITNESS, "STATUS")["first_index"] > last_index + 2)
+
+        cluster.eventually(is_dropped, "the witness drops its log")
+    cluster.kill("node1")
+    cluster.start("node2")
+    advice = "node2 lacks writes that the witness no longer has in its log: start node1"
+    for node_id in ("node2", WITNESS):
+        log = cluster.node(node_id).log
+        cluster.eventually(lambda: advice in log.read_text(), "it is logged")  # noqa: B023
+        status = cluster.ask(node_id, "STATUS")
+        assert status["trouble"] == f"{advice}. See {manual.STRANDED}"
+        assert (status["serving"], status["primary"]) == (False, None)
+    assert str(verdict(cluster.manager.status())) == f"Not healthy: {advice}."
+
+
+@pytest.mark.cluster
+def test_two_of_three_when_they_are_not_enough_then_say_what_to_start(cluster: Cluster) -> None:
+    strand_node2(cluster)
+
+    cluster.heal()
+
+    with cluster.client() as client:
+        assert client.mget(["early", "late"]) == [1, 1]
+
+
+@pytest.mark.cluster
+def test_newest_data_when_it_is_gone_for_good_then_the_rest_can_be_restored(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    strand_node2(cluster)
+    rescued = tmp_path / "rescued.kv"
+
+    cluster.manager.rescue("node2", rescued, silent)
+    cluster.manager.stop(silent)
+    cluster.manager.restore(rescued, force=True, report=silent)
+
+    with cluster.client() as client:
+        assert client.mget(["early", "late"]) == [1, None]
+    assert cluster.ask(WITNESS, "STATUS")["role"] == "WITNESS"
+
+
+@pytest.mark.cluster
+def test_members_come_and_go_and_one_with_data_always_stays(cluster: Cluster) -> None:
+    manager = cluster.manager
+    cluster.kill(WITNESS)
+    shutil.rmtree(cluster.node(WITNESS).directory)
+    manager.replace(WITNESS, silent)
+    assert manager.status().row(WITNESS).witness
+
+    manager.remove("node1", silent)
+    with pytest.raises(ManagerError, match="last voter with data"):
+        manager.remove("node2", silent)
+    assert "has the data" in cluster.ask("node2", "MEMBER REMOVE node2")["message"]
+    manager.remove(WITNESS, silent)
+    with pytest.raises(ManagerError, match="first add a second node"):
+        manager.add("small", witness=True)
+    manager.add("node4", report=silent)
+    manager.add("small", report=silent, witness=True)
+    manager.restart(silent)
+
+    assert manager.await_ready().failures_tolerated == 1
+
+
+def test_manager_with_too_few_nodes_for_a_witness_says_so(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="--nodes 3 or more"):
+        ClusterManager(2, None, tmp_path, witness=True)

@@ -1,0 +1,308 @@
+"""A witness votes and keeps the log, but has no state: it leads only to hand over."""
+
+from __future__ import annotations
+
+import threading
+from functools import partial
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from raft.applier import Applier
+from raft.audit import StateAudit
+from raft.clock import ClusterClock
+from raft.core import RaftCore
+from raft.disk_format import RoleError
+from raft.disk_log import ReplicationLog
+from raft.entries import Entry, EntryKind
+from raft.errors import BusyError, NoLeaderError
+from raft.founding import open_log
+from raft.membership import Identity, Membership
+from raft.messages import AppendReply, HashReport, Message, Room, TimeoutNow, VoteReply, VoteRequest
+from raft.ready import Role
+from raft.status import failures_tolerated, outage, stranded
+from raft.witness import POSITION_BYTES_MAX, WitnessMachine
+from tests.raft.support.raft_servers import (
+    CONFIG,
+    acknowledge,
+    answer,
+    append,
+    appends,
+    elect,
+    flush,
+    lead,
+    log_of,
+    member,
+    membership,
+    remove_member,
+    replies,
+    server,
+)
+
+MEMBERS = membership("abw", witness="w")
+REFUSED = "Connection refused"
+
+
+def one_of_three(name: str, entries: int = 3) -> RaftCore:
+    """Server a, b or the witness w."""
+    return server(name, "abw", witness="w", log=log_of(*[1] * entries))
+
+
+def handed_to(messages: list[Message]) -> list[str]:
+    return [message.to for message in messages if isinstance(message, TimeoutNow)]
+
+
+def tick(core: RaftCore, *answering: str, times: int) -> list[Message]:
+    """Let time pass, while these followers answer. Returns what the server sends after its disk."""
+    for _ in range(times):
+        core.tick()
+        for follower in answering:
+            acknowledge(core, follower, index=core.leadership.progress[follower].match_index)
+    return flush(core)
+
+
+# ---- It votes, and leads only to hand over ----
+
+
+@pytest.mark.parametrize(("last_index", "is_granted"), [(2, False), (3, True)])
+def test_witness_votes_only_for_a_log_as_good_as_its_own(last_index: int, is_granted: bool) -> None:
+    request = VoteRequest("b", "w", 2, last_index, 1, pre_vote=False, transfer=False)
+
+    assert replies(one_of_three("w"), request) == [VoteReply("w", "b", 2, is_granted, False)]
+
+
+def test_witness_that_leads_takes_no_write_no_read_and_no_change() -> None:
+    core = lead(one_of_three("w"))
+
+    for call in (partial(core.propose, [b"x"]), core.read_index, partial(remove_member, core, "b")):
+        with pytest.raises(NoLeaderError):
+            call()
+
+
+def test_witness_hands_over_as_soon_as_one_has_its_log() -> None:
+    core = elect(one_of_three("w"))
+    appends(core, "b")
+    acknowledge(core, "b", index=3)
+    assert handed_to(flush(core)) == []
+
+    acknowledge(core, "b")
+
+    assert handed_to(flush(core)) == ["b"]
+
+
+def test_witness_hands_over_although_nothing_is_committed() -> None:
+    """Of five voters two are gone, and one needs a state, which a witness can't send."""
+    core = elect(server("w", "abcdw", witness="w"))
+
+    acknowledge(core, "b")
+
+    assert core.log.commit_index == 0
+    assert handed_to(flush(core)) == ["b"]
+
+
+def test_witness_asks_the_others_in_turn_if_none_takes_over() -> None:
+    core = elect(one_of_three("w"))
+    acknowledge(core, "a", "b")
+
+    assert handed_to(tick(core, "a", "b", times=2 * CONFIG.vote_ticks)) == ["a", "b", "a"]
+
+
+def test_witness_hands_over_although_a_change_leaves_it_out() -> None:
+    without = Entry(2, 1, EntryKind.MEMBERSHIP, MEMBERS.full.encode())
+    core = elect(server("w", "abw", witness="w", log=[*log_of(1), without]))
+    assert core.membership.witness_id is None
+
+    acknowledge(core, "b")
+
+    assert not core.leads
+    assert handed_to(flush(core)) == ["b"]
+
+
+def test_witness_stands_after_the_others_when_the_leader_dies() -> None:
+    """Its id comes first here."""
+    ticks = {}
+    for name in "ac":
+        core = server(name, "abc", witness="a")
+        core.step(append(1, heartbeat=1))
+        core.leader_died("b")
+        ticks[name] = core._timer.timeout_ticks
+
+    assert ticks["c"] < ticks["a"]
+
+
+def test_nobody_hands_over_to_a_witness() -> None:
+    core = elect(one_of_three("a"))
+    core.step(AppendReply("w", "a", core.term, True, 4, 0, room=Room.PLENTY))
+    core.step(AppendReply("b", "a", core.term, True, 0, 0, room=Room.PLENTY))
+    assert core.leadership.heir_with_room(Room.NONE) is None
+    tick(core, "w", times=CONFIG.election_ticks_min)  # nothing is heard of b
+
+    for target in (None, "w"):
+        with pytest.raises(BusyError, match="no other voter"):
+            core.transfer_to(target)
+
+
+def test_nobody_names_a_witness_as_the_leader() -> None:
+    follower, witness = one_of_three("a"), lead(one_of_three("w"))
+    answer(follower, append(2, after=(3, 1), heartbeat=1, sender="w"))
+
+    for core in (follower, witness):
+        assert core.leader_id == "w"
+        assert core.leader is None
+        assert isinstance(core.not_leader(), NoLeaderError)
+        assert "takes over" in outage(core, {}, 0)
+        assert failures_tolerated(core, {}) == 0
+
+
+def test_witness_never_sets_the_time(tmp_path: Path) -> None:
+    """It has not applied how far Unix time is ahead: by its guess, keys would expire too early."""
+    core, clock = lead(one_of_three("w")), ClusterClock("w", 0, 0)
+    applier = Applier(
+        *(threading.Lock(), core, cast(ReplicationLog, None), WitnessMachine(tmp_path), clock),
+        on_applied=lambda entries, results: None,
+        on_restored=lambda index: None,
+        on_halt=lambda why: None,
+    )
+
+    applier.apply_committed(may_take_long=True)
+
+    assert applier.applied_index == core.log.last_index
+    assert not clock.is_sure
+
+
+# ---- Its log ----
+
+
+def with_stranded_follower() -> RaftCore:
+    """The witness leads, its log begins with entry 6, and that of b ends with entry 2."""
+    core = one_of_three("w", entries=8)
+    core.step(append(1, after=(8, 1), commit=8, sender="a"))
+    core.compacted_to(6)
+    core = elect(core)
+    (probe,) = appends(core, "b")
+    core.step(AppendReply("b", "w", core.term, False, 0, 0, probe.prev_index, 2, 1))
+    return core
+
+
+def test_witness_sends_no_state_and_says_which_node_to_start() -> None:
+    core = with_stranded_follower()
+
+    assert core.leadership.append_for("b") is None
+    assert stranded(core) == ["b"]
+    assert outage(core, {"a": REFUSED}, 0) == (
+        "b lacks writes that the witness no longer has in its log: start a"
+    )
+
+
+def test_stranded_follower_says_so_too() -> None:
+    core = one_of_three("a", entries=2)
+
+    answer(core, append(2, after=(5, 1), heartbeat=1, sender="w"))
+
+    assert outage(core, {"b": REFUSED}, 0).endswith("in its log: start b")
+
+
+def test_stranded_follower_when_it_installs_a_state_after_all_then_gets_the_rest() -> None:
+    """The last leader had sent all of that state before it died."""
+    core = with_stranded_follower()
+    for _ in range(CONFIG.heartbeat_ticks):
+        core.tick()
+    (heartbeat,) = appends(core, "b")
+
+    acknowledge(core, "b", index=heartbeat.prev_index)
+
+    assert stranded(core) == []
+    assert [entry.index for entry in appends(core, "b")[0].entries] == [6, 7, 8, 9]
+
+
+def test_witness_drops_its_log_only_while_a_full_server_leads() -> None:
+    core = one_of_three("w")
+    alone = core.may_drop_log
+    core.step(append(1, after=(3, 1), sender="a"))
+    following = core.may_drop_log
+
+    assert (alone, following, elect(core).may_drop_log) == (False, True, False)
+    assert one_of_three("a").may_drop_log
+
+
+def test_witness_takes_no_whole_state_into_its_memory(tmp_path: Path) -> None:
+    writer = WitnessMachine(tmp_path).receive_snapshot()
+
+    with pytest.raises(OSError, match="takes no state"):
+        writer.write(bytes(POSITION_BYTES_MAX + 1))
+
+
+@pytest.mark.parametrize("is_witness", [False, True])
+def test_directory_when_opened_in_the_other_role_then_is_refused_and_stays(
+    tmp_path: Path, is_witness: bool
+) -> None:
+    identity = Identity("c", "m", "node3")
+    disk = open_log(tmp_path, 1 << 20, is_witness=is_witness)
+    disk.save_identity(identity)
+    disk.close()
+
+    with pytest.raises(RoleError, match="belongs to a witness" if is_witness else "a full node:"):
+        open_log(tmp_path, 1 << 20, is_witness=not is_witness)
+
+    disk = open_log(tmp_path, 1 << 20, is_witness=is_witness)
+    disk.close()
+    assert disk.identity == identity
+
+
+# ---- The members ----
+
+
+def test_cluster_has_one_witness_at_most_and_a_voter_with_data() -> None:
+    assert "only one" in MEMBERS.objection_to(member("v", witness=True)._replace(port=1))
+    assert "has the data" in MEMBERS.without_member("b").objection_to_leaving("a")
+    assert MEMBERS.without_member("b").objection_to_leaving("w") == ""
+
+
+def test_membership_without_a_witness_has_the_bytes_that_older_programs_read() -> None:
+    assert b"witness" not in MEMBERS.full.encode()
+    assert Membership.decode(MEMBERS.encode()) == MEMBERS
+
+
+def test_last_voter_that_has_all_data_does_not_leave() -> None:
+    core = elect(one_of_three("a"))
+    acknowledge(core, "w")
+    acknowledge(core, "b", index=1)  # far behind, but alive
+
+    with pytest.raises(BusyError, match="has all the data"):
+        remove_member(core, "a")
+
+    acknowledge(core, "b")
+    remove_member(core, "a")
+
+
+def test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state() -> None:
+    core = lead(one_of_three("a"))
+    assert core.failures_tolerated == 1
+
+    core.leadership.progress["b"].need_snapshot()
+
+    assert core.failures_tolerated == 0
+
+
+def test_no_failure_is_tolerated_while_the_log_of_the_witness_begins_too_late() -> None:
+    core = elect(one_of_three("a"))
+    acknowledge(core, "w")
+    acknowledge(core, "b", index=1)
+
+    core.leadership.snapshot_ended("w", 3)
+
+    assert core.role is Role.LEADER
+    assert core.failures_tolerated == 0
+    acknowledge(core, "b", index=3)
+    assert core.failures_tolerated == 1
+
+
+def test_two_full_states_that_differ_then_the_leader_stops() -> None:
+    """The witness never answers, so nobody can wait for it to decide."""
+    audit = StateAudit("a")
+    audit.ask(1, "bw", 7, 111)
+
+    audit.on_report(HashReport("b", "a", 1, 7, 222, False), MEMBERS, leads=True)
+
+    assert "no majority agrees" in audit.trouble
