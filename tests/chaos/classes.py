@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.chaos.disks import behind, disk_stall, snapshot, wipe
+from tests.chaos.disks import FULL, behind, disk_full, disk_slow, disk_stall, snapshot, wipe
 from tests.chaos.faults import (
     clients,
     delay,
@@ -21,10 +21,12 @@ from tests.chaos.faults import (
 )
 from tests.chaos.members import members, transfer_unheard
 from tests.chaos.stage import FaultClass
+from tests.chaos.witness import bridged, each_dies, stranded, witness_behind, witness_wiped
 from tests.support.program import ROOT
 
 # A server that is patched: its disk can hang.
 FAILPOINT_SERVER: Final = ROOT / "tests/crash_points/failpoint_server.py"
+TROUBLED_SERVER: Final = ROOT / "tests/chaos/troubled_server.py"  # or be slow, or full
 SMALL_LOG: Final = ("--max-log", "1MiB")
 # A node lowers this by itself if the system allows it fewer open files.
 MANY_CLIENTS: Final = ("--max-clients", "11000")
@@ -66,7 +68,7 @@ MIXED: Final = FaultClass(
     server_script=FAILPOINT_SERVER,
     expected=tuple({word for fault in SINGLE for word in fault.expected}),
 )
-# Left out of "mixed" is the class that needs another mode of the nodes.
+# Left out of "mixed" are the classes that need another mode of the nodes.
 CLASSES: Final = (
     *SINGLE,
     # No process is suspended: a lease is not safe if that happens between the look at the clock and
@@ -75,6 +77,18 @@ CLASSES: Final = (
         "lease",
         (kill, partition, one_way, transfer_unheard),
         server_args=("--read-mode", "lease"),
+    ),
+    FaultClass(
+        "witness",
+        (
+            *(kill, partition, disk_stall, disk_slow, disk_full, wipe, behind),
+            *(each_dies, bridged, stranded, witness_behind, witness_wiped),
+        ),
+        witness=True,
+        server_args=SMALL_LOG,
+        server_script=TROUBLED_SERVER,
+        expected=(*STALL_WORDS, FULL, "lacks writes that the witness no longer has"),
+        pause_s_max=STALL_PAUSE_S_MAX,
     ),
     MIXED,
 )

@@ -1,6 +1,6 @@
-"""Rounds of chaos in which disks hang, are lost, or lack what the others have.
+"""Rounds of chaos in which disks hang, are slow, full or lost, or lack what the others have.
 
-``tests/crash_points/`` has full disks, memory that runs out, and lost power.
+``tests/crash_points/`` has disks that are really full, memory that runs out, and lost power.
 ``tests/chaos/stage.py`` says what a round is, and what it may do.
 """
 
@@ -9,26 +9,28 @@ from __future__ import annotations
 import contextlib
 import shutil
 import time
+from functools import partial
 from typing import Final
 
 from kvstore.errors import OutcomeUnknownError
 from tests.chaos.links import Weather
 from tests.chaos.stage import CUT, NotDoneError, Stage
 
+FULL: Final = "the disk is full"
 FILLER_BYTES: Final = 50_000
 FILLERS: Final = tuple(f"filler:{number}" for number in range(1000))
 
 
-def fall_behind(stage: Stage, follower: str) -> None:
-    """Cut a follower off, and write until the others have dropped from their logs what it lacks."""
+def fall_behind(stage: Stage, follower: str, log_of: str = "PRIMARY") -> None:
+    """Cut a follower off, and write until the node in that role has dropped what it lacks."""
     cluster = stage.cluster
-    seen = cluster.eventually(lambda: cluster.status(follower), f"{follower} answers")
     stage.weather("cut", stage.both_ways([follower], cluster.node_ids), CUT)
 
     def cut_behind() -> bool:
+        seen = cluster.eventually(lambda: cluster.status(follower), f"{follower} answers")
         others = filter(None, map(cluster.status, cluster.others(follower)))
         return any(
-            s["role"] == "PRIMARY" and s["first_index"] > seen["last_index"] + 1 for s in others
+            s["role"] == log_of and s["first_index"] > seen["last_index"] + 1 for s in others
         )
 
     with cluster.client() as client:
@@ -75,10 +77,10 @@ def snapshot(stage: Stage) -> None:
         raise NotDoneError("it had the state before it was killed")
 
 
-def behind(stage: Stage) -> None:
+def behind(stage: Stage, follower: str = "") -> None:
     """A follower lacks more than the log still has, and gets the state while its clients wait."""
     cluster = stage.cluster
-    fall_behind(stage, stage.one(cluster.secondaries()))
+    fall_behind(stage, follower or stage.one(cluster.secondaries()))
     stage.heal()
     with cluster.client() as client:
         client.delete(*FILLERS)
@@ -102,10 +104,37 @@ def disk_stall(stage: Stage) -> None:
     stage.hold(0.2, 1.0)
 
 
-def wipe(stage: Stage) -> None:
+def disk_slow(stage: Stage) -> None:
+    """The disks of some nodes are as slow as SD cards."""
+    cluster = stage.cluster
+    victims = stage.rng.sample(cluster.node_ids, stage.rng.randint(1, len(cluster.node_ids)))
+    stage.tell(f"disk of {' '.join(victims)} is slow")
+    with contextlib.ExitStack() as stack:
+        for victim in victims:
+            stack.enter_context(cluster.disk_is("slow", victim))
+        stage.hold(1.0, 3.0)
+
+
+def disk_full(stage: Stage) -> None:
+    """The disk of each node is full in turn: it says so, and writes go on."""
+    cluster = stage.cluster
+
+    def says_so(node_id: str) -> bool:
+        return FULL in ((cluster.status(node_id) or {}).get("trouble") or "")
+
+    for victim in stage.rng.sample(cluster.node_ids, len(cluster.node_ids)):
+        stage.tell(f"disk of {victim} is full (primary {cluster.primary()})")
+        with cluster.disk_is("full", victim), cluster.client() as client:
+            cluster.eventually(partial(says_so, victim), f"{victim} says that {FULL}")
+            client.set("without", victim)
+            stage.hold(0.1, 1.0)
+        stage.heal()
+
+
+def wipe(stage: Stage, victim: str = "") -> None:
     """A node loses its directory, and comes back as a new member by the same command."""
     cluster = stage.cluster
-    victim = stage.one([cluster.primary(), *cluster.node_ids])
+    victim = victim or stage.one([cluster.primary(), *cluster.node_ids])
     others_have_all(stage, victim)
     stage.tell(f"wipe {victim}")
     shutil.rmtree(cluster.node(victim).directory)

@@ -77,7 +77,7 @@ class Call:
 
 
 class PlainClients(Workload):
-    """A client for each node, which asks in one way after the other."""
+    """A client for each full node, which asks in one way after the other."""
 
     name = "plain clients"
     kinds: ClassVar[tuple[str, ...]] = ("increment", "script", "transaction", "read")
@@ -93,7 +93,7 @@ class PlainClients(Workload):
 
         They write each ``Call`` to standard output as a line of JSON, and end with their standard input.
         """
-        super().__init__(cluster.manager.addresses, notes, seed)
+        super().__init__(cluster.full_addresses, notes, seed)
         self.serves_since_s = 0.0  # since when every node serves every client
         self._cluster = cluster
         self._programs = programs
@@ -105,7 +105,8 @@ class PlainClients(Workload):
         for name, command in self._programs.items():
             self._start(name, command)
         options: dict[str, Any] = {"socket_timeout": ANSWER_S, "retry": Retry(NoBackoff(), 0)}
-        sentinel = Sentinel(self.addresses, sentinel_kwargs=options)
+        # The last node first, as it may be a witness.
+        sentinel = Sentinel(self._cluster.manager.addresses[::-1], sentinel_kwargs=options)
         return [
             self._client(sentinel.master_for("mymaster", **options), ""),
             *(self._client(redis.Redis(*each, **options), str(each)) for each in self.addresses),

@@ -152,6 +152,7 @@ def run(
         *fault.server_args,
         *server_args,
         nodes=fault.nodes,
+        witness=fault.witness,
         server_script=server_script or fault.server_script,
     )
     notes = Notes()
@@ -179,7 +180,7 @@ def _run(
 ) -> None:
     cluster, notes = stage.cluster, plain.notes
     before = holdings(cluster)
-    others = [kind(cluster.manager.addresses, notes, result.seed) for kind in WORKLOADS]
+    others = [kind(cluster.full_addresses, notes, result.seed) for kind in WORKLOADS]
     load = Load(notes, [*others, plain, Workers(cluster, notes, result.seed)])
 
     def enough() -> bool:

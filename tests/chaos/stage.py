@@ -1,13 +1,13 @@
 """The stage for a round of chaos: a cluster, and the network between its nodes and clients.
 
 A round is a function that takes a ``Stage`` and makes something fail. The rounds are in
-``faults.py`` (processes, links, clients), ``disks.py`` and ``members.py``; ``classes.py`` puts them
-together.
+``faults.py`` (processes, links, clients), ``disks.py``, ``members.py`` and ``witness.py``;
+``classes.py`` puts them together.
 
 Rule 1: a round begins with a healthy cluster, and ``repeat`` heals the cluster afterwards.
 Rule 2: faults come from outside, as in life: signals, limits of the system, bad links, hostile
-clients. Nothing outside can make a disk hang. Only for that the server is patched
-(``tests/crash_points/failpoint_server.py``).
+clients. Only for disks that hang, or are slow or full, the server is patched
+(``tests/crash_points/failpoint_server.py``, ``troubled_server.py``).
 Rule 3: a round never takes from a majority what Raft needs a majority to keep. Disks are wiped one
 at a time, once the other nodes have everything.
 Rule 4: a round that did not take effect raises ``NotDoneError``, and does not count.
@@ -22,7 +22,7 @@ import select
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -73,7 +73,12 @@ class ChaosCluster(Cluster):
     """Nodes that reach each other and their clients only over a network that misbehaves."""
 
     def __init__(
-        self, network: Network, *server_args: str, nodes: int, server_script: Path = SERVER_SCRIPT
+        self,
+        network: Network,
+        *server_args: str,
+        nodes: int,
+        witness: bool = False,
+        server_script: Path = SERVER_SCRIPT,
     ) -> None:
         self._network = network
         self._lives: list[Life] = []
@@ -83,6 +88,7 @@ class ChaosCluster(Cluster):
             None,
             self.directory / "data",
             (*SHORT_TIMERS, f"--advertise-host={OUTSIDE}", *server_args),
+            witness=witness,
             spawn=self._spawn,
             server_script=server_script,
         )
@@ -102,6 +108,11 @@ class ChaosCluster(Cluster):
         threading.Thread(target=life.watch, args=(process.pid,), name="life", daemon=True).start()
         return process
 
+    @property
+    def full_addresses(self) -> list[Address]:
+        """Where clients find the nodes that have data."""
+        return [node.address for node in self.manager.nodes if not node.witness]
+
     def was_there(self, port: int, since_s: float, until_s: float) -> bool:
         """Whether clients at this port had one process, and a network, from then until then."""
         until_s += NOTICED_WITHIN_S
@@ -115,6 +126,18 @@ class ChaosCluster(Cluster):
     def hangs(self, process: psutil.Process) -> Path:
         """While this file exists, the process waits for its disk."""
         return self._disk_troubles / str(process.pid)
+
+    @contextlib.contextmanager
+    def disk_is(self, how: str, node_id: str) -> Iterator[None]:
+        """Meanwhile this node's disk is "slow" or "full", if it runs ``troubled_server.py``."""
+        process = self.process(node_id)
+        assert process is not None
+        mark = self.hangs(process).with_suffix(f".{how}")
+        mark.touch()
+        try:
+            yield
+        finally:
+            mark.unlink()
 
     def address(self, node_id: str) -> Address:
         """The address at which the test itself asks a node, past the network that misbehaves."""
@@ -193,6 +216,7 @@ class FaultClass:
     name: str
     rounds: tuple[Callable[[Stage], None], ...]
     nodes: int = 3
+    witness: bool = False  # the last node is one
     server_args: tuple[str, ...] = ()
     server_script: Path = SERVER_SCRIPT
     is_mixed: bool = False  # in half of the rounds all links are bad, whatever else fails

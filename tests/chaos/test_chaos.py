@@ -1,7 +1,8 @@
 """Short chaos runs, the proof that a broken store does not pass them, and the network that they
 use.
 
-``make chaos`` has the long runs. Here five classes of faults get ten seconds each.
+``make chaos`` has the long runs. Here six classes of faults get ten seconds each, or as long as it
+takes to play each round once.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from tests.mutants.table import READS_WITHOUT_A_LEASE, Mutant
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.program import copy_program
 
-SMOKE = ("kill", "pause", "partition", "snapshot", "transfer")
+SMOKE = ("kill", "pause", "partition", "snapshot", "transfer", "witness")
 SMOKE_S = 10.0
 # On a slow machine, little happens in a short run.
 BROKEN_S = (2.0, 8.0, 32.0)
@@ -233,8 +234,7 @@ def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
     error: str, after_s: float, was_there: bool, is_wrong: bool
 ) -> None:
     """The call itself took a tenth of a second: others had waited before it, or none."""
-    manager = SimpleNamespace(addresses=[NOBODY])
-    cluster = SimpleNamespace(manager=manager, was_there=lambda *_: was_there)
+    cluster = SimpleNamespace(full_addresses=[NOBODY], was_there=lambda *_: was_there)
     plain = PlainClients(cast("ChaosCluster", cluster), Notes(), SEED, {})
     ended_s = 1.0 + after_s
     call = Call(str(NOBODY), "increment", "key", 1.0, ended_s - 0.1, ended_s, error, True)
@@ -245,8 +245,7 @@ def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
 @pytest.mark.parametrize("was_there", [True, False])
 def test_task_when_lost_or_done_twice_then_it_is_noticed(was_there: bool) -> None:
     """A second time has a reason if the first node ended."""
-    manager = SimpleNamespace(addresses=[NOBODY])
-    cluster = SimpleNamespace(manager=manager, was_there=lambda *_: was_there)
+    cluster = SimpleNamespace(full_addresses=[NOBODY], was_there=lambda *_: was_there)
     workers = Workers(cast("ChaosCluster", cluster), Notes(), SEED)
     workers.pushed |= {"done", "waits", "lost", "twice"}
     workers.got |= {"done": [(1, 0.0)], "twice": [(1, 0.0), (2, 5.0)]}

@@ -1,20 +1,26 @@
-"""A cluster of the last release is upgraded one node after the other, while clients write."""
+"""A cluster of an older release is upgraded one node after the other, while clients write."""
 
 from __future__ import annotations
 
 import sys
 import time
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.manager.ports import free_ports
+from kvstore.manager.reports import silent
+from kvstore.service.cluster_commands import NO_WITNESS_YET
 from kvstore.version import PROGRAM
-from tests.chaos.links import Network
+from tests.chaos.links import INSIDE, Network
 from tests.chaos.plain import PlainClients
 from tests.chaos.stage import ChaosCluster
 from tests.chaos.workloads import Load, Notes
+from tests.support.cluster import SHORT_TIMERS, Process, ask
 from tests.support.older_server import older_program
 
 RELEASE: Final = "0.4.0"
@@ -43,6 +49,16 @@ with KVStoreClient(sys.argv[2:], timeout_s=30) as client:
 """
 
 
+def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -> None:
+    """Wait until clients have had that many more answers, in each way."""
+    done = plain.notes.done
+    kinds = [f"{plain.name}: {kind}" for kind in plain.kinds]
+    goals = {kind: done[kind] + count for kind in kinds}
+    cluster.eventually(
+        lambda: all(done[kind] >= goal for kind, goal in goals.items()), "clients go on"
+    )
+
+
 @pytest.mark.cluster
 @pytest.mark.proof
 def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_node_serves(
@@ -55,15 +71,7 @@ def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_no
     notes = Notes()
     programs = {"older-client": (sys.executable, "-c", OLDER_CLIENT, older.parent)}
     plain = PlainClients(cluster, notes, SEED, programs)
-
-    def await_more() -> None:
-        """Wait until clients have had more answers, in each way."""
-        kinds = [f"{plain.name}: {kind}" for kind in plain.kinds]
-        goals = {kind: notes.done[kind] + 20 for kind in kinds}
-        cluster.eventually(
-            lambda: all(notes.done[kind] >= goal for kind, goal in goals.items()), "clients go on"
-        )
-
+    await_more = partial(await_answers, cluster, plain)
     try:
         cluster.heal()
         with Load(notes, [plain]) as load:
@@ -94,3 +102,54 @@ def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_no
     finally:
         cluster.close()
         network.close()
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_witness_when_started_before_the_upgrade_then_it_waits_and_later_replaces_a_full_node(
+    tmp_path: Path,
+) -> None:
+    """Afterwards each of the three dies in turn. Writes go on, and none is lost."""
+    with ExitStack() as stack:
+        network = stack.enter_context(closing(Network(SEED)))
+        older = older_program(tmp_path, "0.5.0")
+        cluster = stack.enter_context(ChaosCluster(network, nodes=3, server_script=older))
+        plain = PlainClients(cluster, Notes(), SEED, {})
+        plain.addresses = plain.addresses[:2]  # node3 will leave
+        await_more = partial(await_answers, cluster, plain, 5)
+        (port,) = free_ports(1)
+        join = ",".join(map(str, cluster.manager.addresses))
+        flags = ("--witness", f"--port={port}", f"--join={join}", "--data-dir=witness")
+        witness = Process(cluster.directory, *flags, *SHORT_TIMERS)
+        stack.callback(witness.popen.wait)
+        stack.callback(witness.popen.kill)
+
+        def await_voters(voters: int) -> None:
+            def is_whole() -> bool:
+                status = cluster.status(cluster.primary()) or {}
+                return (status.get("voters"), status.get("failures_tolerated")) == (voters, 1)
+
+            cluster.eventually(is_whole, f"{voters} nodes vote, and one may fail")
+
+        with Load(plain.notes, [plain]) as load:
+            witness.await_output(NO_WITNESS_YET)
+            cluster.run_program(SERVER_SCRIPT)
+            for node_id in cluster.node_ids:
+                await_more()
+                waiting = ask((INSIDE, port), "STATUS")
+                assert (waiting["role"], waiting["cluster_id"]) == ("WITNESS", None)
+                cluster.kill(node_id)
+                cluster.heal()
+            await_voters(4)
+            cluster.manager.remove("node3", report=silent)
+            for kills_primary in (True, False):
+                await_voters(3)
+                cluster.kill(cluster.primary() if kills_primary else cluster.secondaries()[0])
+                await_more()
+                cluster.heal()
+            await_voters(3)
+            witness.popen.kill()
+            await_more()
+        cluster.in_step()
+        with cluster.client() as final:
+            assert load.check(final) == []

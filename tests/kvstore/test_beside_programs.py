@@ -1,4 +1,4 @@
-"""Programs that have a learner on their own machine notice the death of no other machine."""
+"""Programs that have a node on their own machine notice the death of no other machine."""
 
 from __future__ import annotations
 
@@ -82,3 +82,35 @@ def test_programs_at_learners_when_one_primary_after_the_other_is_killed_then_se
         for port in ports:
             with redis.Redis(port=port, decode_responses=True) as client:
                 assert client.mget(keys) == [str(program.count) for program in programs]
+
+
+@pytest.mark.parametrize("role", ["PRIMARY", "SECONDARY", "WITNESS"])
+def test_programs_at_two_full_nodes_when_another_machine_dies_then_they_see_no_error(
+    role: str,
+) -> None:
+    """There are twelve at each. Those whose own node dies lose no call that was answered."""
+    with Cluster(witness=True) as cluster:
+        primary = cluster.primary()
+        secondary, witness = cluster.others(primary)
+        victim = {"PRIMARY": primary, "SECONDARY": secondary, "WITNESS": witness}[role]
+        at = {
+            name: [Program(cluster.node(name).port, f"count:{name}:{n}") for n in range(12)]
+            for name in (primary, secondary)
+        }
+        programs = [*at[primary], *at[secondary]]
+        try:
+            await_progress(cluster, programs)
+            cluster.kill(victim)
+            await_progress(cluster, programs)
+            cluster.heal()
+            await_progress(cluster, programs)
+        finally:
+            for program in programs:
+                program.stop()
+        with cluster.client() as client:
+            for program in programs:
+                unanswered = client.incr(program.key) - 1 - program.count
+                if program in at.get(victim, ()):
+                    assert unanswered in (0, 1)
+                else:
+                    assert (program.trouble, unanswered) == ("", 0)

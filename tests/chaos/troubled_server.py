@@ -1,0 +1,56 @@
+"""The server, patched by tests: the disk of its log can be slow or full, and can hang.
+
+KV_TEST_DISK names a directory, as for ``tests/crash_points/failpoint_server.py``. The disk is slow while
+that has a file ``PID.slow``, and full while it has a file ``PID.full``.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+import kv_store_server
+from raft import disk_log
+from tests.crash_points.failpoint_server import DISK, trouble_disk
+
+# About an SD card.
+SLOW_WRITE_S: Final = 0.02
+SLOW_BYTES_PER_S: Final = 20_000_000
+
+Write = Callable[[int, bytes, int], int]
+
+
+def troubled(write: Write, directory: Path) -> Write:
+    slow, full = (directory / f"{os.getpid()}.{word}" for word in ("slow", "full"))
+
+    def write_badly(fd: int, data: bytes, offset: int) -> int:
+        if full.exists():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        if slow.exists():
+            time.sleep(SLOW_WRITE_S + len(data) / SLOW_BYTES_PER_S)
+        return write(fd, data, offset)
+
+    return write_badly
+
+
+def main() -> int:
+    directory = Path(os.environ[DISK])
+    trouble_disk(directory)
+    disk = vars(disk_log)["system_disk"](directory)
+    disk = replace(disk, pwrite=troubled(disk.pwrite, directory))
+    if disk.pwrite_durably is not None:
+        disk = replace(disk, pwrite_durably=troubled(disk.pwrite_durably, directory))
+    vars(disk_log)["system_disk"] = lambda _directory: disk
+    return kv_store_server.main()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
