@@ -104,7 +104,7 @@ class WitnessError(NotPrimaryError):
 
     def __init__(self, node_id: str, host: str, port: int) -> None:
         super().__init__(node_id, host, port)
-        self.args = (f"{NO_DATA_AT_WITNESS}: connect to {node_id} at {host}:{port}",)
+        self.args = (f"{NO_DATA_AT_WITNESS}: connect to {host}:{port} ({node_id})",)
 
 
 class MovedAwayError(NotPrimaryError):

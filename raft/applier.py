@@ -134,7 +134,7 @@ class Applier:
             self._follow_time_locked()
             if entries:
                 if self._core.leads and entries[-1].term == self._core.term:
-                    self._cluster_clock.lead(self._core.membership.voters)
+                    self._cluster_clock.lead(self._core.membership.full.voters)
                 self.applied_index = entries[-1].index
                 self._core.applied_to(self.applied_index)
                 self._on_applied(entries, results)

@@ -347,6 +347,11 @@ def encode_identity(fields: dict[str, object]) -> bytes:
     return json.dumps({**fields, "crc32": f"{crc:08x}"}, indent=2).encode() + b"\n"
 
 
+def is_of_witness(data: bytes) -> bool:
+    """Whether this identity file, which was decoded, is that of a witness."""
+    return "witness" in json.loads(data)
+
+
 def decode_identity(path: Path, data: bytes) -> Identity:
     try:
         fields = json.loads(data)

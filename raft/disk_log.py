@@ -32,7 +32,6 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import json
 import logging
 import os
 import struct
@@ -70,6 +69,7 @@ from raft.disk_format import (
     encode_record,
     encode_segment_header,
     identity_fields,
+    is_of_witness,
     kept_path,
     record_start,
     unreadable,
@@ -192,7 +192,7 @@ class ReplicationLog:
         except FileNotFoundError:
             return None
         identity = decode_identity(path, data)
-        if json.loads(data).get("witness", False) != self.is_witness:
+        if is_of_witness(data) != self.is_witness:
             raise RoleError(self._directory, is_witness=not self.is_witness)
         return identity
 

@@ -212,7 +212,8 @@ class Leadership:
         self.heir: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
         self.heir_since_ticks = 0
         self._next_successor_ticks = 0  # when this witness may ask another server to take over
-        self._witness_base = 0  # the witness's log begins after this, as far as this leader knows
+        # The commit index of one or two election timeouts ago, and the one that takes its place next.
+        self._earlier_commits = log.commit_index, log.commit_index
 
     # ---- What waits for a majority ----
 
@@ -314,6 +315,8 @@ class Leadership:
     def tick(self) -> None:
         """One tick has passed: see whether a round for all is due."""
         self.now_ticks += 1
+        if not self.now_ticks % self.config.election_ticks_min:
+            self._earlier_commits = self._earlier_commits[1], self.log.commit_index
         if self.now_ticks - self.heir_since_ticks >= self.config.election_ticks_min:
             self.heir = None  # it does not take over: go on (thesis 3.10)
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
@@ -434,8 +437,6 @@ class Leadership:
         if index is not None:
             assert index <= self.log.commit_index
             progress.matched(index, self.round)
-            if member_id == self.membership.witness_id:
-                self._witness_base = index
         if progress.state is ProgressState.SNAPSHOT:
             last = self.log.last_index if index is None else progress.match_index
             self._probe_from(progress, last + 1)
@@ -527,15 +528,16 @@ class Leadership:
         ]
         tolerated = len(serving) - self.membership.quorum
         if self.membership.witness_id is not None:
-            # One has to be left that has all, or gets it from the witness's log.
-            whole = [each for each in self._full_voters if self._is_within_log(each)]
+            # One has to be left that has all, or gets it from the witness's log. Nobody here knows how far
+            # that reaches back.
+            whole = [each for each in self._full_voters if self._keeps_up(each)]
             tolerated = min(tolerated, len(whole))
         return max(0, tolerated)
 
-    def _is_within_log(self, member_id: MemberId) -> bool:
+    def _keeps_up(self, member_id: MemberId) -> bool:
         progress = self.progress[member_id]
         is_sent_log = progress.state is not ProgressState.SNAPSHOT
-        return is_sent_log and progress.match_index >= self._witness_base
+        return is_sent_log and progress.match_index >= self._earlier_commits[0]
 
     @property
     def _full_voters(self) -> list[MemberId]:

@@ -193,7 +193,10 @@ def stranded(core: RaftCore) -> list[MemberId]:
 def _under_witness(core: RaftCore, unreachable: Mapping[MemberId, str]) -> str:
     behind = stranded(core)
     if not behind:
-        return "the witness gives the others the newest writes: then one of them takes over"
+        return (
+            "the witness gives the others the newest writes: then one of them takes over. If this lasts, "
+            "the status of the witness says why"
+        )
     voters = [member for member in core.membership.full.members if member.voter]
     others = [member for member in voters if member.member_id not in behind]
     # One that hangs may still look connected.

@@ -11,7 +11,8 @@ Rule 3: it is sent the position of a state instead of the state, and sends neith
 Rule 4: a cluster has at most one, and always a full voter with all that is committed
 (``Membership.objection_to``, ``RaftCore.change_membership``).
 Rule 5: it keeps a long log, and drops none of it while no full server leads.
-Rule 6: it never sets the cluster's time: it has not applied how far Unix time is ahead.
+Rule 6: it never sets the cluster's time: it has not applied how far Unix time is ahead. Nor does a leader guess
+that time by its clock, which on a small machine may have no battery.
 Rule 7: its directory says that it is a witness. The membership can't: a change may leave it out.
 
 If a full server dies while the other one lacks more than the witness's log holds, nothing is served until

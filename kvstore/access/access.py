@@ -290,7 +290,7 @@ class Access:
             log.warning(
                 "wrong password user=%s from=%s count=%d", shown, client.link.address, count
             )
-        if self._is_witness and not (user and user.needs_password):
+        if self._is_witness:  # the other nodes may know this password
             raise WrongPasswordError(UNKNOWN_AT_WITNESS)
         raise WrongPasswordError
 

@@ -667,6 +667,11 @@ class ClusterManager(ClusterOperator):
                 f"{', '.join(running)} {run}. A restore creates a new cluster, so stop the old one first "
                 "(--action stop). To restore single keys while the cluster runs: --at TIME --keys PATTERN"
             )
+        voters = [node for node in self.nodes if not node.learner]
+        if len(voters) == 2 and any(node.witness for node in voters):
+            raise ManagerError(
+                "a witness can't join a single node with data. Restore into a new --data-dir, with --nodes"
+            )
         if any(n.holds_data() or n.hides_data() for n in self.nodes) and not force:
             raise ManagerError(
                 f"{self.data_dir} has the data of a cluster. To replace it with the restored one, add "

@@ -127,7 +127,7 @@ class ClusterOperator:
             if not missing:
                 return status.judged(committed)
             progress(missing[0])
-            self._pause(deadline, missing[0])
+            self._pause(deadline, status.stranded or missing[0])
 
     def _pause(self, deadline: float, waiting: str) -> None:
         if self._clock() > deadline:

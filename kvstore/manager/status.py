@@ -152,7 +152,9 @@ class ClusterStatus:
     @property
     def is_known(self) -> bool:
         """Whether a node tells how the cluster is, or none is there that could."""
-        return any(node.role for node in self.nodes) or not any(node.locked for node in self.nodes)
+        # The witness lacks a password that was set by ACL SETUSER.
+        tells = any(node.role and not node.witness for node in self.nodes)
+        return tells or not any(node.locked and not node.witness for node in self.nodes)
 
     @property
     def is_silent(self) -> bool:
@@ -168,9 +170,14 @@ class ClusterStatus:
     @property
     def stranded(self) -> str:
         """Why the witness and the other nodes that run are not enough, and what to start; else ""."""
-        troubles = (node.trouble or "" for node in self.nodes if self.primary is None)
+        troubles = (
+            node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary
+        )
         told = next((text for text in troubles if manual.STRANDED in text), "")
-        return told.partition(f". See {manual.STRANDED}")[0]
+        why = told.partition(f". See {manual.STRANDED}")[0]
+        wanted = why.rpartition(": start ")[2].split()
+        is_empty = any(n.node_id in wanted and n.role and not n.cluster_id for n in self.nodes)
+        return f"{why} with its old data directory. It runs with an empty one" if is_empty else why
 
     @property
     def committed(self) -> int:

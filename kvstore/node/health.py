@@ -248,7 +248,14 @@ class HealthChecks:
                 # That node waits for a cluster, and may know of none. Asking it tells it of this
                 # one.
                 self._caller.ask_to_join(address, as_newcomer(identity, self._settings))
-            elif answer is not None and answer["cluster_id"] != identity.cluster_id:
+            elif answer is None or answer["cluster_id"] == identity.cluster_id:
+                continue
+            elif answer.get("role") == "WITNESS":
+                found = found or (
+                    f"the witness {address} in --join belongs to another cluster. If that one is gone, stop "
+                    "the witness, move its data directory away, and start it again"
+                )
+            else:
                 found = (
                     f"there are two clusters: {address} in --join belongs to the other one. Stop all nodes of "
                     "one cluster, move their data directories away, and start them again: they join the "

@@ -291,7 +291,10 @@ class Lobby:
             places = ", ".join(map(str, self.settings.join))
             if self.settings.learner or self.settings.witness:
                 kind = "witness" if self.settings.witness else "learner"
-                return f"waiting for a cluster at {places}: a {kind} never creates one. Is --join right?"
+                return (
+                    f"waiting for a cluster at {places}: a {kind} never creates one, and does not count for "
+                    "--bootstrap-expect. Check that and --join"
+                )
             return f"waiting for a cluster at {places}. To create a new one, start one node with --primary"
         return objection_to_founding(me, answers, self.settings.bootstrap_expect)
 
@@ -545,7 +548,7 @@ def join_cluster(lobby: Lobby, pause: Callable[[], None]) -> str:
                 raise JoinError(f"{address} refuses this node: {answer['message']}")
             answers[address] = LoneNode.of(answer)
             if answers[address] is None:  # a member of a cluster
-                refusal = f"waiting to join: {answer.get('message')}"
+                refusal = f"waiting to join: {address} says: {answer.get('message')}"
         refusal = refusal or lobby.weigh(answers)
         if not refusal:
             return ""

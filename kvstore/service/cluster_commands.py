@@ -312,9 +312,15 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
         return
     former = _named(members, newcomer.node_id)
     if former is not None and not node.peers.is_alive(former.member_id):
-        _check_newcomer(node, members.without_member(former.member_id), newcomer)
+        others = members.without_member(former.member_id)
+        _check_newcomer(node, others, newcomer)
+        # Else the old directory, should it come back, could no longer help to make a majority.
+        if not others.has_quorum(
+            {node.identity.member_id, *filter(node.peers.is_alive, others.voters)}
+        ):
+            raise BusyError(f"too few nodes run to replace {former.node_id}: start the others")
         log.warning("node=%s returns as a new member: the old one is removed", former.node_id)
-        node.change_members(members, members.without_member(former.member_id))
+        node.change_members(members, others)
         members = node.settled_membership()
     _add(node, members, newcomer)
 
@@ -355,13 +361,21 @@ def _add(node: RaftNode, members: Membership, newcomer: Member) -> None:
 
 def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> None:
     """Raises BadRequestError if it can't be added to these, or BusyError if not yet."""
+    for member in members.members:
+        if member[2:4] == newcomer[2:4] and member.witness != newcomer.witness:  # host and port
+            its, flag = (
+                ("the witness", "with") if member.witness else ("a node with data", "without")
+            )
+            raise BadRequestError(
+                f"{member.node_id} at this address is {its}: start it {flag} --witness. To change the role, "
+                f"first run cluster_manager.py --action remove --node-id {member.node_id}"
+            )
     if objection := members.objection_to(newcomer):
         raise BadRequestError(objection)
     if newcomer.witness and node.driver.machine.level < WITNESS_LEVEL:
         raise BusyError(NO_WITNESS_YET)
-    if (
-        newcomer.witness and len(members.voters) < 2
-    ):  # one node and a witness are worse than one node
+    # One node and a witness are worse than one node.
+    if newcomer.witness and len(members.voters) < 2:
         raise BusyError("a witness can join once two nodes with data vote: start the second one")
 
 

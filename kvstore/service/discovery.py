@@ -185,6 +185,8 @@ def check_quorum(status: NodeStatus) -> Reply:
             f"{usable} usable Sentinels. Not enough available Sentinels to reach the majority and "
             "authorize a failover"
         )
+    if status.is_stranded:
+        raise NoQuorumError(f"{usable} usable Sentinels, but {status.trouble}")
     return SimpleString(
         f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached"
     )

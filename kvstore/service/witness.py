@@ -28,14 +28,19 @@ _ANSWERED: Final = with_rules(
     b"""
     +status +info +role +help +command +echo +select +readonly +readwrite
     +cluster -cluster|countkeysinslot -cluster|getkeysinslot +client|id +client|getname +client|info
+    &[-+]*
     """.split(),
 )
+# Some clients of Sentinels listen to everything. Other channels are refused, as no message would come here.
+_LISTENS_TO_ALL: Final = [b"*"]
 
 
 def refusal(client: Client, command: Command, argv: Argv) -> KVError | None:
     """Why this witness does not answer a request, and who does; None if it answers."""
     denial = _ANSWERED.denial(command, argv)
     if denial is None or denial.object == ASKED_IN_VAIN or "no_auth" in command.flags:
+        return None
+    if command.name == "PSUBSCRIBE" and [*argv[1:]] == _LISTENS_TO_ALL:
         return None
     service = client.service
     # In lines only the primary answers.

@@ -254,12 +254,13 @@ ERRORS: list[KVError] = [
     MismatchError("another version", 7),
     NotPrimaryError("node2", "10.0.0.2", 6379),
     MovedAwayError([(16383, "10.0.0.9:7000")]),
+    errors.WitnessError("node1", "10.0.0.1", 6379),
     *(
         kind("a sentence")
         for kind in vars(errors).values()
         if isinstance(kind, type)
         and issubclass(kind, KVError)
-        and kind not in (MismatchError, MovedAwayError, NotPrimaryError)
+        and not issubclass(kind, MismatchError | NotPrimaryError)
     ),
 ]
 

@@ -112,7 +112,7 @@ def test_witness_tells_each_kind_of_client_where_to_go(shared: Cluster) -> None:
 
     assert (in_lines["code"], in_lines["primary"]["port"]) == ("NOT_PRIMARY", primary.port)
     assert type(plain) is BadRequestError
-    assert "witness, which has no data: connect to node" in str(plain)
+    assert f"witness, which has no data: connect to {primary}" in str(plain)
     assert isinstance(with_map, NotPrimaryError)
     assert with_map.port in [shared.address(each).port for each in FULL]
 
@@ -121,7 +121,7 @@ def test_witness_tells_each_kind_of_client_where_to_go(shared: Cluster) -> None:
 def test_witness_does_nothing_about_data_on_any_road(shared: Cluster) -> None:
     requests = [
         *("SET k v", "GET k", "MULTI", "INCR k", "EXEC", "WATCH k", "EVAL return 0", "BLPOP k 0"),
-        *("SUBSCRIBE news", "PSUBSCRIBE *", "PUBLISH news x", "FOLLOW *", "MONITOR", "DBSIZE"),
+        *("SUBSCRIBE news", "PSUBSCRIBE n*", "PUBLISH news x", "FOLLOW *", "MONITOR", "DBSIZE"),
         *("ACL SETUSER x on", "CONFIG SET maxmemory 1", "CLIENT PAUSE 9", "CLIENT KILL ID 1"),
         *("CLUSTER COUNTKEYSINSLOT 1", "SAVE", "SYNC", "WAIT 1 0", "SCRIPT LOAD x", "FAILOVER"),
         "MEMBER REMOVE node1",
@@ -153,6 +153,8 @@ def test_witness_is_a_sentinel_and_in_no_list_of_replicas(shared: Cluster) -> No
         assert len(ask(shared, node_id, "SENTINEL", "REPLICAS", "mymaster")) == 1
         assert "3 usable" in ask(shared, node_id, "SENTINEL", "CKQUORUM", "mymaster")
     assert its_port in str(ask(shared, "node1", "SENTINEL", "SENTINELS", "mymaster"))
+    assert ask(shared, WITNESS, "PSUBSCRIBE", "*")[0] == b"psubscribe"
+    assert ask(shared, WITNESS, "SUBSCRIBE", "+reboot")[0] == b"subscribe"
     assert ask(shared, WITNESS, "ROLE") == [b"sentinel", [b"mymaster"]]
     assert b"role:witness" in ask(shared, WITNESS, "INFO", "replication")
 
@@ -241,6 +243,52 @@ def test_users_that_the_witness_does_not_know_work_all_the_same(
 
 
 @pytest.mark.cluster
+def test_password_that_the_witness_does_not_know_then_the_manager_lacks_access(
+    cluster: Cluster,
+) -> None:
+    ask(cluster, "node1", "ACL", "SETUSER", "default", ">secret")
+
+    cluster.eventually(
+        lambda: "refuse access" in str(verdict(cluster.manager.status())), "all have it"
+    )
+
+
+@pytest.mark.cluster
+def test_witness_when_its_flag_is_forgotten_and_so_its_directory_then_is_told_so(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    cluster.kill(WITNESS)
+    flags = [*cluster.node(WITNESS).flags, "--node-id=node2", f"--data-dir={tmp_path / 'new'}"]
+
+    process = Process(tmp_path, *flags)
+
+    assert process.exit_status() == EXIT_CONFIG
+    assert "is the witness: start it with --witness" in process.output
+
+
+@pytest.mark.cluster
+def test_empty_witness_when_no_majority_runs_then_its_old_directory_still_counts(
+    tmp_path: Path,
+) -> None:
+    """Its disk was not mounted. With the default timers, the primary leads on for some seconds."""
+    with Cluster(witness=True) as cluster:
+        witness, disk = cluster.node(WITNESS), tmp_path / "disk"
+        cluster.kill(next(each for each in FULL if each != cluster.primary()))
+        cluster.kill(WITNESS)
+        shutil.move(witness.directory, disk)
+        cluster.start(WITNESS)
+        cluster.eventually(lambda: "waiting to join" in witness.log.read_text(), "it has asked")
+        cluster.kill(WITNESS)
+        shutil.rmtree(witness.directory)
+        shutil.move(disk, witness.directory)
+
+        cluster.start(WITNESS)
+
+        with cluster.client() as client:
+            client.set("k", 1)
+
+
+@pytest.mark.cluster
 @pytest.mark.parametrize("node_id", ["node2", WITNESS])
 def test_node_when_started_in_the_other_role_then_ends_and_loses_nothing(
     cluster: Cluster, node_id: str, tmp_path: Path
@@ -279,6 +327,7 @@ def strand_node2(cluster: Cluster) -> None:
         assert status["trouble"] == f"{advice}. See {manual.STRANDED}"
         assert (status["serving"], status["primary"]) == (False, None)
     assert str(verdict(cluster.manager.status())) == f"Not healthy: {advice}."
+    assert advice in str(ask(cluster, WITNESS, "SENTINEL", "CKQUORUM", "mymaster"))
 
 
 @pytest.mark.cluster
@@ -297,6 +346,11 @@ def test_newest_data_when_it_is_gone_for_good_then_the_rest_can_be_restored(
 ) -> None:
     strand_node2(cluster)
     rescued = tmp_path / "rescued.kv"
+    shutil.rmtree(cluster.node("node1").directory)
+    cluster.start("node1")
+    cluster.eventually(
+        lambda: "start node1 with its old data" in cluster.manager.status().stranded, "it is said"
+    )
 
     cluster.manager.rescue("node2", rescued, silent)
     cluster.manager.stop(silent)

@@ -618,8 +618,8 @@ MUTANTS: Final = (
         "members-changed-during-a-transfer",
         "a leader gives a learner its vote while it hands over the leadership, and dies of that",
         "raft/core.py",
-        "        if self._may_change_membership:\n",
-        "        if self.committed_in_own_term and self.membership_is_settled:\n",
+        "        elif self._may_change_membership:\n",
+        "        elif self.committed_in_own_term and self.membership_is_settled:\n",
         "tests/raft/test_core_members.py::test_learner_waits_for_its_vote_while_the_leadership_is_handed_over",
     ),
     # ---- The log on disk ----
@@ -820,8 +820,8 @@ MUTANTS: Final = (
         "state-with-later-members",
         "a state is saved with the membership of a later index",
         "raft/driver.py",
-        "                membership_index, membership = self.core.membership_at(index)\n",
-        "                membership_index, membership = self.core.membership_at(2**62)\n",
+        "        membership_index, membership = self.core.membership_at(index)\n",
+        "        membership_index, membership = self.core.membership_at(2**62)\n",
         "tests/raft/test_node.py::test_state_that_is_saved_has_the_membership_of_its_index",
     ),
     Mutant(

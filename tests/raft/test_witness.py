@@ -19,7 +19,16 @@ from raft.entries import Entry, EntryKind
 from raft.errors import BusyError, NoLeaderError
 from raft.founding import open_log
 from raft.membership import Identity, Membership
-from raft.messages import AppendReply, HashReport, Message, Room, TimeoutNow, VoteReply, VoteRequest
+from raft.messages import (
+    AppendReply,
+    ClockReport,
+    HashReport,
+    Message,
+    Room,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
 from raft.ready import Role
 from raft.status import failures_tolerated, outage, stranded
 from raft.witness import POSITION_BYTES_MAX, WitnessMachine
@@ -155,20 +164,34 @@ def test_nobody_names_a_witness_as_the_leader() -> None:
         assert failures_tolerated(core, {}) == 0
 
 
-def test_witness_never_sets_the_time(tmp_path: Path) -> None:
-    """It has not applied how far Unix time is ahead: by its guess, keys would expire too early."""
-    core, clock = lead(one_of_three("w")), ClusterClock("w", 0, 0)
+def apply_all(core: RaftCore, clock: ClusterClock, directory: Path) -> None:
     applier = Applier(
-        *(threading.Lock(), core, cast(ReplicationLog, None), WitnessMachine(tmp_path), clock),
+        *(threading.Lock(), core, cast(ReplicationLog, None), WitnessMachine(directory), clock),
         on_applied=lambda entries, results: None,
         on_restored=lambda index: None,
         on_halt=lambda why: None,
     )
-
     applier.apply_committed(may_take_long=True)
-
     assert applier.applied_index == core.log.last_index
+
+
+def test_witness_never_sets_the_time(tmp_path: Path) -> None:
+    """It has not applied how far Unix time is ahead: by its guess, keys would expire too early."""
+    clock = ClusterClock("w", 0, 0)
+
+    apply_all(lead(one_of_three("w")), clock, tmp_path)
+
     assert not clock.is_sure
+
+
+def test_leader_does_not_guess_the_time_by_the_clock_of_the_witness(tmp_path: Path) -> None:
+    """After a power cut it may be far behind: expired keys would come back."""
+    clock = ClusterClock("a", 0, 0, steady=lambda: 0.0, wall=lambda: 9000)
+    clock.hear(ClockReport("w", "a", 1, 0, 1000, False))
+
+    apply_all(lead(one_of_three("a")), clock, tmp_path)
+
+    assert clock.now_ms() == 9000
 
 
 # ---- Its log ----
@@ -285,16 +308,17 @@ def test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state() -> N
     assert core.failures_tolerated == 0
 
 
-def test_no_failure_is_tolerated_while_the_log_of_the_witness_begins_too_late() -> None:
+def test_no_failure_is_tolerated_while_the_other_full_voter_is_far_behind() -> None:
+    """The witness may have dropped what it lacks."""
     core = elect(one_of_three("a"))
-    acknowledge(core, "w")
-    acknowledge(core, "b", index=1)
-
-    core.leadership.snapshot_ended("w", 3)
+    for _ in range(2 * CONFIG.election_ticks_min):
+        acknowledge(core, "w")
+        acknowledge(core, "b", index=1)
+        core.tick()
 
     assert core.role is Role.LEADER
     assert core.failures_tolerated == 0
-    acknowledge(core, "b", index=3)
+    acknowledge(core, "b")
     assert core.failures_tolerated == 1
 
 
