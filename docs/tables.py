@@ -13,7 +13,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
-from kvstore.protocol.commands import COMMANDS
+from kvstore.commands.registry import COMMANDS
 from kvstore.settings.config import GROUPS
 
 DOCS: Final = Path(__file__).resolve().parent

@@ -26,9 +26,9 @@ from kvstore.client.loader import LoadPosition
 from kvstore.client.loader import load as load_file
 from kvstore.client.pool import NodeConnection
 from kvstore.client.prompt import completions, help_text, lines_from_terminal, parse_line, show
-from kvstore.data.functions import check
+from kvstore.commands.dispatch import check
+from kvstore.commands.registry import COMMANDS
 from kvstore.errors import AccessError, BadRequestError, BusyError, NoSpaceError, TooLargeError
-from kvstore.protocol.commands import COMMANDS
 from kvstore.version import PROGRAM
 from tests.support.fake_cluster import FakeCluster, closed_address
 from tests.support.prompt_node import agree_on

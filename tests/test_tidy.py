@@ -26,7 +26,14 @@ LAYERS: Final = (
     "programs",
     *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.service", "kvstore.scripts"),
     *("kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django", "kvstore.client"),
-    *("kvstore.settings", "kvstore.data", "kvstore.protocol", "kvstore", "raft"),
+    *(
+        "kvstore.settings",
+        "kvstore.commands",
+        "kvstore.data",
+        "kvstore.protocol",
+        "kvstore",
+        "raft",
+    ),
 )
 # These hand on names of the client library, so they are above all.
 FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
@@ -34,7 +41,7 @@ FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 # Tools reach nodes only by sockets and signals, as users do. These rooms and modules run in both.
 TOOLS: Final = ("kvstore.manager", "kvstore.django", "cluster_manager", "example_client")
 SHARED: Final = (
-    *("kvstore.client", "kvstore.settings", "kvstore.protocol"),
+    *("kvstore.client", "kvstore.settings", "kvstore.commands", "kvstore.protocol"),
     *(
         "kvstore.errors",
         "kvstore.manual",
@@ -54,8 +61,8 @@ SHARED: Final = (
 
 # Rooms and modules whose results depend on their input only.
 PURE: Final = (
-    *("kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.feeds.pubsub"),
-    "kvstore.scripts.read_ahead",
+    *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors"),
+    *("kvstore.feeds.pubsub", "kvstore.scripts.read_ahead"),
     *("kvstore.state.eviction", "kvstore.state.exactly_once", "kvstore.state.payload"),
     *("kvstore.state.store", "raft.audit", "raft.core", "raft.election_timer", "raft.entries"),
     *("raft.errors", "raft.leadership", "raft.frames", "raft.learners", "raft.log"),
@@ -270,7 +277,7 @@ def test_no_module_imports_pickle() -> None:
 READS_OWN_JSON: Final = {
     *("raft.disk_format", "kvstore.manager.nodes", "kvstore.manager.processes"),
     "kvstore.client.loader",  # its position
-    "kvstore.protocol.lines",  # the reply of a command of this process
+    "kvstore.commands.lines",  # the reply of a command of this process
 }
 
 

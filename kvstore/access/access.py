@@ -32,6 +32,7 @@ from kvstore.access.users import (
     new_user,
     with_rules,
 )
+from kvstore.commands.registry import lookup
 from kvstore.errors import (
     UNKNOWN_AT_WITNESS,
     AccessError,
@@ -43,7 +44,6 @@ from kvstore.errors import (
 )
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.command import Command
-from kvstore.protocol.commands import lookup
 from kvstore.protocol.replies import Argv
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords

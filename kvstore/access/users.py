@@ -23,8 +23,8 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final, Literal, NamedTuple, TypeVar
 
+from kvstore.commands import registry
 from kvstore.errors import BadRequestError
-from kvstore.protocol import commands
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.command import NONE, Command
 from kvstore.protocol.patterns import Matcher, compile_glob, parts_of
@@ -85,7 +85,7 @@ _OWN_CATEGORIES: Final = {
 }
 # The commands that a rule may name.
 _KNOWN: Final[Mapping[str, Command]] = {
-    **commands.COMMANDS,
+    **registry.COMMANDS,
     **{name: Command("", name, 1, "", NONE, "", "") for name in REDIS_ALONE},
 }
 
@@ -128,9 +128,9 @@ def key_flags(command: Command, argv: Argv) -> tuple[str, str]:
         return command.uses[0], command.uses[-1]
     if not command.flags & {"write", "script"} or command.name.endswith("_RO"):
         return "RO access", "RO access"
-    if command.name == "SET" and not commands.has_option(command, argv, (b"GET", b"IFEQ")):
+    if command.name == "SET" and not registry.has_option(command, argv, (b"GET", b"IFEQ")):
         return "OW update", ""
-    if commands.only_reads(command, argv):
+    if registry.only_reads(command, argv):
         return "RO access", ""
     return "RW access update", "RW access update"
 
@@ -187,10 +187,10 @@ class User:
         )
 
     def denial(self, command: Command, argv: Argv) -> Denial | None:
-        """Why it may not send this request, which has passed ``kvstore.data.functions.check``; None if it may."""
+        """Why it may not send this request, which has passed ``kvstore.commands.dispatch.check``; None if it may."""
         if command.name == "SESSION" and argv[1].upper() == b"DO":
-            argv = commands.acting(argv)
-            command = commands.lookup(argv)
+            argv = registry.acting(argv)
+            command = registry.lookup(argv)
         found = self._own_denial(command, argv)
         for selector in self.selectors:
             if found is None:
@@ -226,7 +226,7 @@ class User:
     def _keys_denial(self, command: Command, argv: Argv) -> Denial | None:
         if "copies" in command.flags and not self._may_read_all:
             return Denial("key", "*")
-        names = commands.keys_of(command, argv)
+        names = registry.keys_of(command, argv)
         if not names or ("RW", b"*") in self.keys:
             return None
         needed, needed_of_others = _uses_of(command, argv)
@@ -240,7 +240,7 @@ class User:
     def _pattern_denial(self, command: Command, argv: Argv) -> Denial | None:
         """What a user who may not read all keys can't do: SORT by others, or get them."""
         if command.name in ("SORT", "SORT_RO") and not self._may_read_all:
-            for word, at in commands.options_of(command, argv):
+            for word, at in registry.options_of(command, argv):
                 if word == b"GET" or (word == b"BY" and b"*" in b"".join(argv[at + 1 : at + 2])):
                     return Denial("key", printable(argv[at + 1]), option=word.decode())
         return None
@@ -251,7 +251,7 @@ class User:
 
     def may_follow(self, key: bytes) -> bool:
         """Whether FOLLOW may tell it what this key holds."""
-        follow = commands.COMMANDS["FOLLOW"]
+        follow = registry.COMMANDS["FOLLOW"]
         return any(
             each._may(follow, "") and each._may_use(key, "R") for each in (self, *self.selectors)
         )

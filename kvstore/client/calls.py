@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 from typing import Final
 
+from kvstore.commands.registry import has_write_subcommand, lookup, wait_ms
 from kvstore.errors import (
     AnswerForgottenError,
     BadRequestError,
@@ -20,7 +21,6 @@ from kvstore.errors import (
     OutcomeUnknownError,
     SerialReusedError,
 )
-from kvstore.protocol.commands import has_write_subcommand, lookup, wait_ms
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 

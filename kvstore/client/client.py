@@ -62,7 +62,8 @@ from kvstore.client.pool import (
 )
 from kvstore.client.stored import StoredHash, StoredList, StoredSet
 from kvstore.client.watch import Changes
-from kvstore.data.functions import check
+from kvstore.commands.dispatch import check
+from kvstore.commands.server_table import TABLE
 from kvstore.errors import (
     BadRequestError,
     BusyError,
@@ -73,7 +74,6 @@ from kvstore.errors import (
     OutcomeUnknownError,
     SerialReusedError,
 )
-from kvstore.protocol.command_table import TABLE
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.values import json_or_text, text_or_json_bytes
 from kvstore.settings.address import Address

@@ -20,7 +20,9 @@ from textwrap import fill, indent
 from typing import Final
 
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
-from kvstore.data.functions import check
+from kvstore.commands.dispatch import check
+from kvstore.commands.lines import TYPED_WORD, split_line
+from kvstore.commands.registry import COMMANDS, acting, is_asked_for, without_secrets
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -30,8 +32,6 @@ from kvstore.errors import (
 )
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.command import Command
-from kvstore.protocol.commands import COMMANDS, acting, is_asked_for, without_secrets
-from kvstore.protocol.lines import TYPED_WORD, split_line
 from kvstore.protocol.redis_names import REDIS_ALONE
 from kvstore.protocol.replies import (
     OK,

@@ -17,6 +17,7 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvstore.commands.registry import crc16_slot
 from kvstore.data.crc64 import crc64
 from kvstore.data.rdb import (
     ABOUT_KEY,
@@ -30,7 +31,6 @@ from kvstore.data.rdb import (
     skip_module,
 )
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.commands import crc16_slot
 
 MAGIC: Final = b"REDIS0"
 _MAGIC_OF_VALKEY: Final = b"VALKEY"

@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Self, cast
 
 from kvstore.client.pool import JSONValue, NodeConnection, expect, seconds_until
+from kvstore.commands.change_messages import FIELDS
 from kvstore.errors import ChangesGoneError, KVError, NoPrimaryError
-from kvstore.protocol.change_messages import FIELDS
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.protocol.values import json_or_text

@@ -23,10 +23,6 @@ from zlib import crc32
 
 from kvstore.data.revision_times import JUST_NOW, RevisionTimes
 from kvstore.errors import BadRequestError
-from kvstore.protocol.command import Command
-from kvstore.protocol.commands import REQUESTS, acting, keys_of, lookup
-from kvstore.protocol.plain_runs import SET_NAMES, SET_WORDS, PlainGets, PlainSets
-from kvstore.protocol.replies import Argv
 
 MARKS_MIN: Final = 100_000
 # To put a key to the rest, and to tell it to the others, costs a tenth of a GET in a pipeline. So this many do that.
@@ -34,10 +30,6 @@ SETTLED_PER_S: Final = 10_000
 SETTLED_MS: Final = 500  # between two such times: each wakes all nodes
 NEW_BYTES_MAX: Final = 32 << 20
 _OVERHEAD_BYTES: Final = 100  # of a key that is new
-# These look at a key from outside, which is no use of it: whoever browses all keys keeps none of them.
-_PEEKING: Final = frozenset(
-    ("EXISTS", "TYPE", "TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME", "OBJECT", "MEMORY")
-)
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
     "adjust."
@@ -52,38 +44,10 @@ _Keys = set[bytes] | Counter[bytes]
 _Noted = defaultdict[int, _Keys]
 
 
-def used_keys(command: Command, argv: Argv) -> Sequence[bytes]:
-    """The keys that a checked request uses."""
-    return () if command.name in _PEEKING else keys_of(command, argv)
-
-
-# How most requests begin. They use the key that comes next, and nothing else.
-_WITH_ONE_KEY: Final = frozenset(
-    word
-    for word, row in REQUESTS.items()
-    if row.names_one_key
-    and row.name not in _PEEKING
-    and "script" not in row.flags
-    and row.group != "pubsub"
-)
-_WITH_ANOTHER_KEY: Final = _WITH_ONE_KEY - {*SET_NAMES}
-
-
-def _keys_of_run(run: Sequence[Argv], *, with_sets: bool) -> list[bytes]:
-    """The keys that these use, but for those of ``SET key value`` unless ``with_sets``."""
-    quick = _WITH_ONE_KEY if with_sets else _WITH_ANOTHER_KEY
-    keys = [argv[1] for argv in run if argv[0] in quick]
-    if len(keys) < len(run):
-        for argv in [acting(argv) for argv in run if argv[0] not in quick]:
-            if with_sets or len(argv) != SET_WORDS or argv[0] not in SET_NAMES:
-                keys += used_keys(lookup(argv), argv)
-    return keys
-
-
 class KeyUses:
     """What one node knows of the uses of all keys.
 
-    ``note`` and ``note_run`` may be called by any thread, ``settle`` by one, and ``hear`` and ``learn`` by another.
+    ``note`` may be called by any thread, ``settle`` by one, and ``hear`` and ``learn`` by another.
     """
 
     def __init__(self, *, counts: bool = False, changes: RevisionTimes | None = None) -> None:
@@ -113,14 +77,6 @@ class KeyUses:
     def note(self, database: int, keys: Iterable[bytes]) -> None:
         """These were used just now, at this node."""
         self._new[database].update(keys)
-
-    def note_run(self, database: int, run: Sequence[Argv]) -> None:
-        """The same for what these checked requests have used."""
-        # Versions tell the time of plain SETs. In a cache that changes quickly, what is read is worth more.
-        if type(run) is PlainGets or (type(run) is PlainSets and self.counts):
-            self.note(database, run.keys)
-        elif type(run) is not PlainSets:
-            self.note(database, _keys_of_run(run, with_sets=self.counts))
 
     def settle(self, now_ms: int, revision: int, keys_count: int) -> Mapping[int, int]:
         """Put what was noted to the rest. Returns it for the other nodes, which have to ``hear`` the same.

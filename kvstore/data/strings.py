@@ -2,7 +2,7 @@
 
 A function gets the keyspace at the moment of the command, and the words of the request. It serves
 clients that read as well as entries of the log, and raises a KVError for a request that it can't
-fulfil. Its row in ``kvstore/protocol/command_table.py`` says everything else about the command. A
+fulfil. Its row in ``kvstore/commands/server_table.py`` says everything else about the command. A
 parser also runs on its own before a write reaches the log, so it sees nothing but the words.
 
 Replies and errors are those of Redis 7.

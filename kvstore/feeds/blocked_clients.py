@@ -29,14 +29,14 @@ from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import ref
 
-from kvstore.data.blocking import Places, finds_nothing, places
+from kvstore.commands.blocking import Places, finds_nothing, places
+from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.keyspace import Keyspace
 from kvstore.errors import KVError, from_raft
 from kvstore.feeds.deliveries import Deliveries, Delivery
 from kvstore.feeds.queues import Pipeline, Queues, turns
 from kvstore.feeds.tracking import Tracking
 from kvstore.feeds.tracking_table import Cache
-from kvstore.protocol.commands import keys_of, lookup, wait_ms
 from kvstore.protocol.replies import NULL_ARRAY, Argv
 from kvstore.state.handover import StoppedError
 from kvstore.state.payload import IN_DATABASE, Write

@@ -23,6 +23,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from typing import Final
 
+from kvstore.commands.change_messages import GONE, Change, Form, encode, encode_error
 from kvstore.data.blocks import length_of
 from kvstore.data.changes import Touched
 from kvstore.data.keyspace import Keyspace
@@ -31,7 +32,6 @@ from kvstore.errors import ChangesGoneError, KVError
 from kvstore.feeds.output_buffers import Outbox
 from kvstore.feeds.recent_changes import Item, RecentChanges, writes_in
 from kvstore.feeds.watch_index import WatchIndex, literal_start
-from kvstore.protocol.change_messages import GONE, Change, Form, encode, encode_error
 from kvstore.protocol.patterns import compile_glob
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply

@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from kvstore.data.put_back import opposite
+from kvstore.commands.put_back import opposite
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.payload import IN_DATABASE, PLAIN, Write
 from kvstore.state.state_machine import StoreMachine

@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
+from kvstore.commands.registry import COMMANDS, name_of, without_secrets
 from kvstore.feeds.pubsub import Subscriber
-from kvstore.protocol.commands import COMMANDS, name_of, without_secrets
 from kvstore.protocol.parser import quoted
 from kvstore.protocol.replies import Argv
 

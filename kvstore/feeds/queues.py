@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Generic, TypeVar
 
-from kvstore.data.blocking import Places, Queue, count, end_of, target_of
+from kvstore.commands.blocking import Places, Queue, count, end_of, target_of
+from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.databases import Databases
 from kvstore.data.keyspace import Keyspace
 from kvstore.errors import KVError
-from kvstore.protocol.commands import keys_of, lookup
 from kvstore.protocol.replies import Argv
 
 W = TypeVar("W")

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, cast
 
+from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, BusyError, KVError, NoPrimaryError, NotPrimaryError
 from kvstore.manager.redis_server import Redis
 from kvstore.manager.reports import ManagerError
-from kvstore.protocol.commands import crc16_slot
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from kvstore.shards import SLOTS, Shard, ShardNode, parse_shards

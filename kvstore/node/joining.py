@@ -28,11 +28,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
+from kvstore.commands.lines import encode_line
+from kvstore.commands.requests import RequestParser
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
 from kvstore.node.host import is_being_restored, recorded_ports
-from kvstore.protocol.lines import encode_line
 from kvstore.protocol.parser import Item
-from kvstore.protocol.requests import RequestParser
 from kvstore.protocol.resp import encode_reply
 from kvstore.service import cluster_commands
 from kvstore.settings.address import Address, parse_host, parse_port

@@ -1,4 +1,4 @@
-"""The rows of the command table for collections: see ``kvstore/protocol/command_table.py``."""
+"""The rows of the command table for collections: see ``kvstore/commands/server_table.py``."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ class PlainRun(Sequence[list[bytes]]):
 
     __slots__ = ("_columns", "keys")
     name: ClassVar[str]
-    way: ClassVar[str]  # as of ``kvstore.data.functions.plain_way``
+    way: ClassVar[str]  # as of ``kvstore.commands.dispatch.plain_way``
 
     def __init__(self, names: list[bytes], keys: list[bytes], *more: list[bytes]) -> None:
         self.keys = keys

@@ -3,7 +3,7 @@
 Requests follow Redis 7.0's ``readQueryFromClient``, inline requests and the texts of its errors
 included. Replies are written in RESP2 or RESP3, as the client chose by HELLO, and read in either.
 
-No I/O. Servers use it through ``kvstore/protocol/requests.py``, the client library by itself.
+No I/O. Servers use it through ``kvstore/commands/requests.py``, the client library by itself.
 """
 
 from __future__ import annotations

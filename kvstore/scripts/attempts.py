@@ -21,7 +21,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from kvstore.protocol import commands
+from kvstore.commands import registry
 from kvstore.protocol.replies import EncodedReply
 from kvstore.scripts.job import Job
 from kvstore.scripts.observer import Observer
@@ -132,7 +132,7 @@ class Attempts:
             return None
         names: set[bytes] = set()
         for envelope, argv in job.run:
-            command = commands.lookup(argv)
+            command = registry.lookup(argv)
             if envelope.once is not None:
                 return None
             if command.name in ("FCALL", "FCALL_RO"):
@@ -221,7 +221,7 @@ class Attempts:
         """Whether a job has done more than to read, or lacks a script."""
         writes, messages = turn.writes[number], turn.messages[number]
         # A read is among the writes if it has met an expired key, which only the log can delete.
-        if messages or any("read" not in commands.lookup(argv).flags for _, argv in writes):
+        if messages or any("read" not in registry.lookup(argv).flags for _, argv in writes):
             self._remember(turn.jobs[number])
         replies = turn.replies[number] or ()
         lacks_script = any(

@@ -20,10 +20,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.data.key_uses import used_keys
+from kvstore.commands.registry import full_name_of, lookup
+from kvstore.commands.used_keys import used_keys
 from kvstore.errors import KVError
 from kvstore.protocol.command import Command
-from kvstore.protocol.commands import full_name_of, lookup
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import error_text
 from kvstore.state.payload import decode_words, encode_words

@@ -12,9 +12,9 @@ from itertools import islice
 from typing import Final
 
 from kvstore.access.users import NOBODY, User
-from kvstore.data.functions import check
+from kvstore.commands import registry
+from kvstore.commands.dispatch import check
 from kvstore.errors import BadRequestError
-from kvstore.protocol import commands
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.scripts.job import Job
@@ -121,14 +121,14 @@ class Orders:
             self.keys |= dict.fromkeys(job.watched)
 
     def _order(self, envelope: Envelope, argv: Argv) -> Argv:
-        command = commands.lookup(argv)
+        command = registry.lookup(argv)
         if command.name in _WITH_CODE:
             argv, code = _with_sha(command.name, argv)
             if code is not None or argv[1] not in self.scripts:
                 self.scripts[argv[1]] = code
             if code is not None and command.name != "SCRIPT":
                 self.called.append(code)
-        for key in commands.keys_of(command, argv):
+        for key in registry.keys_of(command, argv):
             self.keys[envelope.database, key] = None
         return in_words((envelope, argv))
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, TypeGuard
 
-from kvstore.data.functions import check, check_words
+from kvstore.commands import registry
+from kvstore.commands.dispatch import check, check_words
 from kvstore.data.keys import databases_of
 from kvstore.errors import BadRequestError, KVError, NotYetKnownError
-from kvstore.protocol import commands
 from kvstore.protocol.arguments import SubcommandError
 from kvstore.protocol.command import Command
 from kvstore.protocol.parser import Item
@@ -46,7 +46,7 @@ def allowed(client: Client, item: Item) -> Command | KVError:
         command = check(item)
         if command.name in _NAMING_DATABASES:
             # Older members must not find a wrong number in the log: it would stop them.
-            for number in databases_of(commands.acting(item)):
+            for number in databases_of(registry.acting(item)):
                 client.service.store.databases.check(number)
     except KVError as error:
         return error
@@ -58,7 +58,7 @@ def allowed(client: Client, item: Item) -> Command | KVError:
         return refusal
     if command.node_subcommands and item[1].upper() in command.node_subcommands:
         return command.of_node
-    if commands.only_reads(command, item):
+    if registry.only_reads(command, item):
         return command.of_reading
     return command
 
@@ -74,12 +74,12 @@ def no_room(client: Client, command: Command, argv: Argv) -> KVError | None:
         return None
     level = store.agreement.level
     if level < PROGRAM.level:
-        needed = max(commands.required_level(argv), USERS_LEVEL if client.database else 1)
+        needed = max(registry.required_level(argv), USERS_LEVEL if client.database else 1)
         if needed > level:
             return NotYetKnownError.at(level, needed)
     takes_writes = is_write and (service.node.is_leader or client.is_served)
     if takes_writes and (shortage := service.shortage()):
-        acting = commands.lookup(commands.acting(argv))
+        acting = registry.lookup(registry.acting(argv))
         return None if "frees" in acting.flags else shortage
     return None
 
@@ -89,7 +89,7 @@ def has_wrong_arguments(item: Item | Argv) -> TypeGuard[Argv]:
     if isinstance(item, KVError):
         return False
     try:
-        command = commands.lookup(item)
+        command = registry.lookup(item)
     except BadRequestError:
         return False
     try:
@@ -119,14 +119,14 @@ def is_held_up(client: Client, item: Item, wait_s: float = 0.0) -> bool:
 
 
 def _may_write(service: Service, command: Command, argv: Argv) -> bool:
-    if commands.has_write_subcommand(command, argv):
+    if registry.has_write_subcommand(command, argv):
         return True
     if "script" not in command.flags or command.name.endswith("_RO"):
         return bool(command.flags & {"write", "primary"})
     if command.name == "FCALL":
         function = find_function(service.store.system_text(LIBRARIES) or b"", argv[1])
         return function is not None and b"no-writes" not in function.flags
-    _, code, *_ = commands.acting(argv)
+    _, code, *_ = registry.acting(argv)
     if command.name == "EVALSHA":
         code = service.scripts.cache.get(code.lower()) or b""
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from kvstore.protocol import commands
+from kvstore.commands import registry
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PLAIN
 from kvstore.service.clients import Client
@@ -18,6 +18,6 @@ def arrived(client: Client, requests: Sequence[Item]) -> None:
     if type(requests) in PLAIN:
         last.command = requests.name  # type: ignore[attr-defined]
     elif type(item := requests[-1]) is list:
-        last.command = commands.full_name_of(item)
+        last.command = registry.full_name_of(item)
     last.at_s = time.monotonic()
     last.leader_changes = client.service.node.driver.leader_changes

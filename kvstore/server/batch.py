@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from kvstore.data.functions import plain_way
+from kvstore.commands.dispatch import plain_way
 from kvstore.errors import KVError, NoPrimaryError, from_raft
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PLAIN, PlainSets

@@ -42,13 +42,13 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
+from kvstore.commands.requests import RequestParser
 from kvstore.errors import AccessError
 from kvstore.feeds.deliveries import Delivery
 from kvstore.feeds.output_buffers import TwoWaySocket, grouped
 from kvstore.protocol import resp
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Argv, Encoded, joined, reply_size_bytes
-from kvstore.protocol.requests import RequestParser
 from kvstore.server import ending, work
 from kvstore.server.admission import admit
 from kvstore.server.arrival import arrived

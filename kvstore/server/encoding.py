@@ -6,8 +6,9 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from kvstore.commands import lines, registry
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
-from kvstore.protocol import commands, lines, resp
+from kvstore.protocol import resp
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
     Argv,
@@ -70,6 +71,6 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
 
 def _slot(argv: Argv) -> int:
     """The hash slot that MOVED names for cluster clients; there is one shard with all slots."""
-    argv = commands.acting(argv)
-    keys = commands.keys_of(commands.lookup(argv), argv)
-    return commands.crc16_slot(keys[0]) if keys else 0
+    argv = registry.acting(argv)
+    keys = registry.keys_of(registry.lookup(argv), argv)
+    return registry.crc16_slot(keys[0]) if keys else 0

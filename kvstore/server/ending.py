@@ -14,9 +14,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from kvstore.commands import registry
+from kvstore.commands.used_keys import note_run
 from kvstore.data.key_uses import KeyUses
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol import commands
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PLAIN, PlainSets
 from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
@@ -30,7 +31,7 @@ from kvstore.service.service import Service
 _FINE: Final[frozenset[type]] = frozenset((bytes, int, list, SimpleString, type(None)))
 # The first word says what these do, as they are mostly spelled. KVStoreClient's writes are in a SESSION.
 _SAID_BY_A_WORD: Final = frozenset(
-    word for word, row in commands.REQUESTS.items() if not row.subcommands and row.name != "SESSION"
+    word for word, row in registry.REQUESTS.items() if not row.subcommands and row.name != "SESSION"
 )
 _ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # of a script
 
@@ -55,7 +56,7 @@ def ended(
             reads_count += len(request.results)
     counts = Counter(words) if len(words) > 1 else dict.fromkeys(words, 1)  # half as long for one
     for word, count in counts.items():
-        service.statistics.note_done(commands.name_of(word), count)
+        service.statistics.note_done(registry.name_of(word), count)
     if writes_count and not is_job:
         service.statistics.note_writes(writes_count, requests[0].run[0], began_s, last_index)
     if reads_count and not is_job:
@@ -120,9 +121,9 @@ def _note_uses(uses: KeyUses, requests: Sequence[Request]) -> None:
             if type(done) is list:
                 together[database] += done
             else:
-                uses.note_run(database, done)
+                note_run(uses, database, done)
     for database, run in together.items():
-        uses.note_run(database, run)
+        note_run(uses, database, run)
 
 
 def called(client: Client, argv: Argv, reply: Reply, busy_s: float = 0.0) -> None:
@@ -156,5 +157,5 @@ def _count(client: Client, argv: Argv, reply: Reply) -> None:
 def _name_of(item: Item | Argv) -> str:
     """The command that does something, for the counts."""
     if isinstance(item, KVError):
-        return commands.name_of(b"")
-    return commands.full_name_of(commands.acting(item))
+        return registry.name_of(b"")
+    return registry.full_name_of(registry.acting(item))

@@ -6,11 +6,11 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qs
 
+from kvstore.commands.change_messages import Form, encode_error
 from kvstore.errors import BadRequestError, ChangesGoneError, KVError
 from kvstore.feeds.change_feed import Watcher
 from kvstore.feeds.output_buffers import Outbox
 from kvstore.protocol.arguments import parse_database
-from kvstore.protocol.change_messages import Form, encode_error
 from kvstore.server.executor import Executor
 from kvstore.server.http_request import HttpRequest, RefusedError
 from kvstore.service.clients import Client

@@ -17,8 +17,8 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Final
 
+from kvstore.commands import registry
 from kvstore.feeds.output_buffers import Sendable, TwoWaySocket, parts_of
-from kvstore.protocol import commands
 from kvstore.protocol.json_reply import JsonReply
 from kvstore.protocol.replies import Encoded, Pieces
 from kvstore.server.arrival import arrived
@@ -69,7 +69,7 @@ def _argv(body: bytes) -> list[bytes]:
         argv = [word.encode("utf-8", "surrogateescape") for word in words]
     except ValueError as error:
         raise RefusedError(HTTPStatus.BAD_REQUEST, f"no request: {error}") from None
-    command = commands.REQUESTS.get(argv[0].upper())
+    command = registry.REQUESTS.get(argv[0].upper())
     if command is not None and not command.is_for_store and command.name != "CONFIG":
         raise RefusedError(HTTPStatus.BAD_REQUEST, f"{command.name} is not for this page")
     return argv

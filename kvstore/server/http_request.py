@@ -27,8 +27,8 @@ from ipaddress import ip_address
 from typing import Final, Protocol
 
 from kvstore.access.access import is_loopback
+from kvstore.commands import registry
 from kvstore.errors import AccessError
-from kvstore.protocol import commands
 from kvstore.server.connection import RECEIVE_BYTES, STALL_S
 from kvstore.server.places import Place
 from kvstore.service import witness
@@ -145,13 +145,13 @@ class HttpRequest(BaseHTTPRequestHandler):
     def require(self, *words: bytes) -> Client:
         """The client, who may send this request. Raises RefusedError."""
         client = self.client()
-        refusal = self.service.access.refusal(client, commands.lookup(words), words)
+        refusal = self.service.access.refusal(client, registry.lookup(words), words)
         if refusal is not None:
             known = client.user is not None
             status = HTTPStatus.FORBIDDEN if known else HTTPStatus.UNAUTHORIZED
             raise RefusedError(status, str(refusal))
         if self.service.settings.witness and (
-            refusal := witness.refusal(client, commands.lookup(words), words)
+            refusal := witness.refusal(client, registry.lookup(words), words)
         ):
             raise RefusedError(HTTPStatus.MISDIRECTED_REQUEST, str(refusal))
         return client

@@ -15,8 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore.commands import lines
 from kvstore.errors import AccessError
-from kvstore.protocol import lines, resp
+from kvstore.protocol import resp
 from kvstore.server.connection import Connection, State, close_gently
 from kvstore.server.places import Place, Port
 from kvstore.server.reader import ClientReader

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from typing import Final, Protocol
 
 from kvstore.access.users import User
+from kvstore.commands import registry
 from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
-from kvstore.protocol import commands
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command import Command
 from kvstore.protocol.parser import Item
@@ -32,7 +32,7 @@ from kvstore.state.transactions import (
 TRANSACTION_COMMANDS: Final = frozenset(("MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"))
 _NEVER_QUEUED: Final = frozenset(("BACKUP", "SAVE", "PSYNC", "SYNC"))
 
-_WATCH: Final = commands.COMMANDS["WATCH"]
+_WATCH: Final = registry.COMMANDS["WATCH"]
 
 
 class Caller(Protocol):

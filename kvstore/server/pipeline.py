@@ -12,8 +12,8 @@ from functools import cache
 from itertools import islice
 from typing import Final, NamedTuple
 
+from kvstore.commands import registry
 from kvstore.errors import KVError, TooLargeError
-from kvstore.protocol import commands
 from kvstore.protocol.command import Command
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import Argv
@@ -35,7 +35,7 @@ BETWEEN_MAX: Final = 10
 BESIDE_SCRIPTS_MAX: Final = 50
 
 _WAYS: Final[Sequence[Way]] = ("write", "read", "script")
-_AROUND: Final = {name: commands.COMMANDS[name.decode()] for name in (b"MULTI", b"EXEC")}
+_AROUND: Final = {name: registry.COMMANDS[name.decode()] for name in (b"MULTI", b"EXEC")}
 _QUIET: Final = ("read", "call")  # that change nothing, and run no script
 
 
@@ -62,7 +62,7 @@ def next_request(
 
 def may_wait(command: Command, argv: Argv) -> bool:
     """Whether an admitted request waits if there is nothing for it."""
-    return "blocking" in command.flags and commands.wait_ms(argv) is not None
+    return "blocking" in command.flags and registry.wait_ms(argv) is not None
 
 
 def begun_transaction(items: Sequence[Item]) -> int:

@@ -18,6 +18,7 @@ from queue import SimpleQueue
 from typing import Final
 
 from kvstore.access.users import User
+from kvstore.commands import registry
 from kvstore.errors import (
     ForbiddenError,
     KVError,
@@ -26,7 +27,6 @@ from kvstore.errors import (
     TooLargeError,
     from_raft,
 )
-from kvstore.protocol import commands
 from kvstore.scripts.job import Outcome
 from kvstore.server import admission, ending, work
 from kvstore.server.request import Request, Transaction
@@ -197,7 +197,7 @@ class ReplicatedState:
 
         Only a write that says at what Unix time a key expires needs that.
         """
-        if not any(map(commands.names_unix_time, request.run)):
+        if not any(map(registry.names_unix_time, request.run)):
             return []
         return clock_due(self._node, self._machine.store)
 
@@ -271,7 +271,7 @@ class ReplicatedState:
             text = f"a request that may wait can have {WAIT_WORDS_MAX} words at most"
             request.error = TooLargeError(text)
             return
-        may_follow = client.is_readonly and "read" in commands.lookup(argv).flags
+        may_follow = client.is_readonly and "read" in registry.lookup(argv).flags
         if not may_follow and (error := self.hold(self._check_served)):
             request.error = error
             return

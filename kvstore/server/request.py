@@ -11,9 +11,9 @@ from itertools import chain, compress, groupby, islice, repeat
 from types import MappingProxyType
 from typing import Final, Literal, Protocol
 
+from kvstore.commands import registry
 from kvstore.errors import KVError, MovedAwayError
 from kvstore.feeds.deliveries import Delivery
-from kvstore.protocol import commands
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import OK, Argv, Later, Reply, SimpleString
 from kvstore.service.clients import Client
@@ -113,7 +113,7 @@ class Request:
 
     def asked(self) -> Iterable[tuple[Command, Argv]]:
         """Each of these with its row."""
-        return ((commands.lookup(argv), argv) for argv in self.run)
+        return ((registry.lookup(argv), argv) for argv in self.run)
 
     def parts(self) -> Iterable[tuple[int, Argv]]:
         """Each of these with the number of its database."""
@@ -395,7 +395,7 @@ class WholeTransaction(Transaction):
 
 def _touching(run: Iterable[Argv]) -> Sequence[Argv]:
     """What counts as a use of keys after CLIENT NO-TOUCH."""
-    return [argv for argv in run if commands.lookup(argv).name == "TOUCH"]
+    return [argv for argv in run if registry.lookup(argv).name == "TOUCH"]
 
 
 def _with_version(argv: Argv) -> Argv:

@@ -16,8 +16,8 @@ from operator import itemgetter
 from typing import Final
 
 from kvstore.access.users import CATEGORIES, User, members_of, new_user, with_rules
+from kvstore.commands import registry
 from kvstore.errors import BadRequestError, NotYetKnownError
-from kvstore.protocol import commands
 from kvstore.protocol.arguments import parse_int, printable, syntax_error, whole_text, word_of
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
@@ -137,7 +137,7 @@ def _category(client: Client, argv: Argv) -> Reply:
     return [
         name.lower().encode()
         for row, word in members_of(wanted)
-        if row.name in commands.COMMANDS
+        if row.name in registry.COMMANDS
         for name in _names_in(wanted, row, word)
     ]
 
@@ -163,9 +163,9 @@ def _dry_run(client: Client, argv: Argv) -> Reply:
     user = _find(client, argv[2])
     if user is None:
         raise BadRequestError(f"User '{printable(argv[2])}' not found")
-    if argv[3].upper() not in commands.REQUESTS:
+    if argv[3].upper() not in registry.REQUESTS:
         raise BadRequestError(f"Command '{printable(argv[3])}' not found")
-    denial = user.denial(commands.lookup(argv[3:]), argv[3:])
+    denial = user.denial(registry.lookup(argv[3:]), argv[3:])
     if denial is None or denial.option:
         return OK
     if denial.reason == "command":

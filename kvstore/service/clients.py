@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from kvstore.access.users import User
+from kvstore.commands.requests import Language
 from kvstore.data.keyspace import WatchedKeys
 from kvstore.feeds.blocked_clients import BlockedClient
 from kvstore.feeds.change_feed import Watcher
@@ -16,7 +17,6 @@ from kvstore.feeds.replicas import Replica
 from kvstore.feeds.tracking_table import Cache
 from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.requests import Language
 from kvstore.protocol.resp import encode_request
 from kvstore.service.link import Link
 from kvstore.service.service import Service

@@ -21,9 +21,9 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError
 from kvstore.protocol.arguments import parse_int, printable
-from kvstore.protocol.commands import crc16_slot
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
 from kvstore.protocol.request_checks import SWITCH_CHANNEL
 from kvstore.service import cluster_commands

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from kvstore.commands.change_messages import Form
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.change_feed import Watcher
 from kvstore.protocol.arguments import canonical_int
-from kvstore.protocol.change_messages import Form
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.clients import Client
 from kvstore.state.store import CHANGES_KEPT

@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
+from kvstore.commands.dispatch import FUNCTIONS as KEY_FUNCTIONS
 from kvstore.data.contents import read_content
 from kvstore.data.dump import encode_dump
-from kvstore.data.functions import FUNCTIONS as KEY_FUNCTIONS
 from kvstore.data.keyspace import Keyspace
 from kvstore.errors import BadRequestError, BusyError, MismatchError, NotYetKnownError
 from kvstore.protocol.arguments import parse_int

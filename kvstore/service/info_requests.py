@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
-from kvstore.protocol.commands import COMMANDS
+from kvstore.commands.registry import COMMANDS
 from kvstore.service.history import quantile_us
 from kvstore.service.service import Service
 from raft.durations import Durations

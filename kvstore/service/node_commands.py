@@ -1,6 +1,6 @@
 """Which function does a command that is not about keys.
 
-``kvstore/data/functions.py`` says the same for the commands on keys.
+``kvstore/commands/dispatch.py`` says the same for the commands on keys.
 """
 
 from __future__ import annotations

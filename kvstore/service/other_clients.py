@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from kvstore.data.blocking import UNBLOCKED, UnblockedError
+from kvstore.commands.blocking import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, printable, syntax_error, whole_text
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, Verbatim

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from queue import SimpleQueue
 from typing import Final
 
+from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol import commands
 from kvstore.protocol.replies import OK, Argv, EncodedReply, Reply
 from kvstore.protocol.resp import ReplyParser
 from kvstore.scripts.job import Job, Outcome
@@ -163,7 +163,7 @@ def kill(client: Client, argv: Argv) -> Reply:
     service = client.service
     is_known = service.store.agreement.level >= KILL_LEVEL
     if service.node.is_leader or not (service.serves_all and is_known):
-        service.scripts.kill(commands.name_of(argv[0]))
+        service.scripts.kill(registry.name_of(argv[0]))
         return OK
     return run_job(client, [argv], service.forwarded_jobs.post)[0]
 

@@ -4,7 +4,7 @@ One function for each, which gets the client and its request, and returns the re
 a KVError. It runs on that client's own thread, so it may wait. If it raises the NoLeaderError of
 ``raft``, it is called again as soon as there is a primary (``kvstore/server/replicated_state.py``).
 
-FUNCTIONS, at the end, has them by name. Their syntax is in ``kvstore/protocol/command_table.py``.
+FUNCTIONS, at the end, has them by name. Their syntax is in ``kvstore/commands/server_table.py``.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from itertools import pairwise
 from typing import Any, Final, cast
 
 from kvstore.access.users import CATEGORIES, categories_of, key_flags
-from kvstore.data.blocking import UNBLOCKED, UnblockedError
+from kvstore.commands import registry
+from kvstore.commands.blocking import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError, TooLargeError
-from kvstore.protocol import commands
 from kvstore.protocol.arguments import parse_int, parse_timeout_ms, syntax_error
 from kvstore.protocol.command import Command
 from kvstore.protocol.patterns import glob_match
@@ -115,7 +115,7 @@ def time_(client: Client, argv: Argv) -> Reply:
 
 def _public(client: Client) -> list[Command]:
     """The commands that exist in this client's language."""
-    return [commands.COMMANDS[name] for name in commands.help_rows(client.language or "resp")]
+    return [registry.COMMANDS[name] for name in registry.help_rows(client.language or "resp")]
 
 
 def _named(client: Client, argv: Argv) -> list[str]:
@@ -224,12 +224,12 @@ def _filter(words: Argv) -> Callable[[Command, str], bool]:
 def _keys_of(argv: Argv) -> tuple[Command, list[bytes]]:
     """The command behind COMMAND GETKEYS, and its keys."""
     try:
-        row = commands.lookup(argv[2:])
+        row = registry.lookup(argv[2:])
     except BadRequestError:
-        if argv[2].upper() in commands.REQUESTS:
+        if argv[2].upper() in registry.REQUESTS:
             raise BadRequestError("Invalid number of arguments specified for command") from None
         raise BadRequestError("Invalid command specified") from None
-    keys = commands.keys_of(row, argv[2:])
+    keys = registry.keys_of(row, argv[2:])
     if not keys and "script" not in row.flags:
         raise BadRequestError("The command has no key arguments")
     return row, keys
@@ -279,11 +279,11 @@ def command(client: Client, argv: Argv) -> Reply:
 
 def help_(client: Client, argv: Argv) -> Reply:
     wanted = {arg.upper().decode(errors="replace") for arg in argv[1:]}
-    rows = commands.help_rows(client.language or "resp")
+    rows = registry.help_rows(client.language or "resp")
     return {
         usage.encode(): summary.encode()
         for name, (usage, summary) in rows.items()
-        if not wanted or commands.is_asked_for(name, wanted)
+        if not wanted or registry.is_asked_for(name, wanted)
     }
 
 

@@ -13,9 +13,9 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.commands.registry import acting
 from kvstore.feeds.output_buffers import Traffic
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.commands import acting
 from kvstore.protocol.replies import Argv
 from kvstore.service.history import History
 from raft.durations import Durations

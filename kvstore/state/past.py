@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.protocol.commands import INTERNAL
+from kvstore.commands.registry import INTERNAL
 from kvstore.state.jobs import decode_answer
 from kvstore.state.payload import decode_payload, restamped, stamp_of
 from kvstore.state.rescue import apply_entry

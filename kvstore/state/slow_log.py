@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from kvstore.protocol.commands import acting
+from kvstore.commands.registry import acting
 from kvstore.protocol.replies import Argv
 from kvstore.state.payload import Write
 

@@ -1,7 +1,7 @@
 """The replicated state. It changes only by entries of the log, in their order.
 
 ``apply`` does the commands of an entry, ``read`` answers a client from what they made. The keys are
-in ``kvstore/data/keyspace.py``, the commands in ``kvstore/data/functions.py``. This file has what is about all
+in ``kvstore/data/keyspace.py``, the commands in ``kvstore/commands/dispatch.py``. This file has what is about all
 of the state: the databases, transactions, what the members have agreed on, the hash by which they
 compare their states, and the way to the disk and back.
 
@@ -24,16 +24,16 @@ from itertools import repeat
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from kvstore.commands.dispatch import ENTRIES, Function, check, function_of, require_known
+from kvstore.commands.put_back import opposite, put_back
+from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.changes import KeyRow, SessionRow, Slice, TableFlush, Touched
 from kvstore.data.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_of
-from kvstore.data.functions import ENTRIES, Function, check, function_of, require_known
 from kvstore.data.keyspace import RECORD_OVERHEAD_BYTES, HiddenKeyspace, Keyspace
 from kvstore.data.moment import Deadline, Moment
-from kvstore.data.put_back import opposite, put_back
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
-from kvstore.protocol.commands import keys_of, lookup
 from kvstore.protocol.plain_runs import PlainGets
 from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, Later, Reply, reply_size_bytes
 from kvstore.shards import Shard
@@ -448,7 +448,7 @@ class KeyValueStore:
     ) -> None:
         """Append the results of the first of these reads, until they are longer than REPLIES_BYTES_MAX.
 
-        All have passed ``kvstore.data.functions.check``, or are transactions without a write. ``now_ms``
+        All have passed ``kvstore.commands.dispatch.check``, or are transactions without a write. ``now_ms``
         is the reader's clock; the latest stamp counts if it is later. Raises ExpiredKeysError at a
         read that meets an expired key. A ``stale`` read hides expired keys instead: on a secondary
         nothing can be purged, and its reader takes what it gets, even a key that comes back.

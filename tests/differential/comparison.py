@@ -13,11 +13,11 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.data.functions import check
+from kvstore.commands.dispatch import check
+from kvstore.commands.registry import COMMANDS
+from kvstore.commands.requests import RequestParser
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.commands import COMMANDS
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
-from kvstore.protocol.requests import RequestParser
 from tests.differential.histories import History, Request
 from tests.differential.servers import reply_end
 

@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvstore.commands import registry
 from kvstore.data.dump import encode_dump
-from kvstore.protocol import commands
 from kvstore.protocol.command import Command
 from kvstore.protocol.resp import encode_request
 from tests.support.usages import alternatives, closing, of_keys
@@ -304,7 +304,7 @@ class Writer:
         self._keys = {group: keys for groups, keys in types for group in groups}
         self._usages = [
             (row.group, usage)
-            for row in commands.COMMANDS.values()
+            for row in registry.COMMANDS.values()
             if row.group in _GROUPS | self._keys.keys()
             if (row.name not in _LEFT_OUT and _is_of_redis(row) if for_redis else row.is_for_store)
             for usage in _VARIANTS.get(row.name, (row.usage,)) * _WEIGHTS.get(row.name, 1)

@@ -12,9 +12,9 @@ from typing import Final
 import pytest
 
 from benchmarks.blocks import new_store
+from kvstore.commands.dispatch import check
 from kvstore.data.contents import read_content
 from kvstore.data.dump import decode_dump
-from kvstore.data.functions import check
 from kvstore.data.rdb import Content, StreamValue, for_redis_7, in_order
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv

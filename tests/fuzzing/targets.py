@@ -36,14 +36,14 @@ from typing import ClassVar, Final, Self, cast
 
 from kvstore.access.access import GUESS_WAIT_S_MAX
 from kvstore.access.users import from_text, new_user, with_rules
+from kvstore.commands.dispatch import check
+from kvstore.commands.lines import encode_line, line_value
+from kvstore.commands.requests import RequestParser
 from kvstore.data.crc64 import crc64
-from kvstore.data.functions import check
 from kvstore.data.moment import ExpiredKeysError
 from kvstore.errors import KVError
 from kvstore.manager.ports import free_ports
-from kvstore.protocol.lines import encode_line, line_value
 from kvstore.protocol.replies import OK, Reply
-from kvstore.protocol.requests import RequestParser
 from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.settings.address import Address
 from kvstore.state import snapshots

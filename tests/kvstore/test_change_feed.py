@@ -14,10 +14,10 @@ import pytest
 from kvstore.client.login import Login
 from kvstore.client.pool import NodeConnection
 from kvstore.client.watch import Changes
+from kvstore.commands.change_messages import GONE
 from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.feeds import change_feed
 from kvstore.feeds.recent_changes import RecentChanges
-from kvstore.protocol.change_messages import GONE
 from kvstore.protocol.replies import Reply
 from kvstore.server.listener import TCPServer
 from kvstore.settings.address import Address

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from kvstore.protocol import commands
-from kvstore.protocol.change_messages import FIELDS, GONE
+from kvstore.commands import registry
+from kvstore.commands.change_messages import FIELDS, GONE
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
@@ -30,7 +30,7 @@ def requests(random: Random, seed: int) -> Iterator[bytes]:
     """Writes to all types of keys, and transactions with some of them."""
     for number in range(HISTORIES):
         for request in Writer(seed * HISTORIES + number, for_redis=False).history().requests:
-            row = commands.COMMANDS.get(request.name)
+            row = registry.COMMANDS.get(request.name)
             if row is None or "write" not in row.flags or "blocking" in row.flags:
                 continue
             if row.name.startswith("FLUSH") and random.random() < 0.9:

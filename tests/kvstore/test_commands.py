@@ -8,12 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.data.dump import encode_dump
-from kvstore.data.functions import FUNCTIONS, check, is_blind
-from kvstore.errors import BadRequestError, TooLargeError
-from kvstore.protocol.arguments import INT64_MAX, INT64_MIN, parse_int
-from kvstore.protocol.command import Command
-from kvstore.protocol.commands import (
+from kvstore.commands.dispatch import FUNCTIONS, check, is_blind
+from kvstore.commands.registry import (
     COMMANDS,
     INTERNAL,
     acting,
@@ -22,9 +18,13 @@ from kvstore.protocol.commands import (
     lookup,
     required_level,
 )
+from kvstore.commands.requests import RequestParser
+from kvstore.data.dump import encode_dump
+from kvstore.errors import BadRequestError, TooLargeError
+from kvstore.protocol.arguments import INT64_MAX, INT64_MIN, parse_int
+from kvstore.protocol.command import Command
 from kvstore.protocol.patterns import PATTERN_BYTES_MAX
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
-from kvstore.protocol.requests import RequestParser
 from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, PROGRAM, USERS_LEVEL
 from tests.support.usages import least, requests
 

@@ -18,8 +18,8 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.access.users import default_user
+from kvstore.commands import lines
 from kvstore.feeds.output_buffers import Sendable, WaitingReplies
-from kvstore.protocol import lines
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Reply, joined, reply_size_bytes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.connection import Connection, State

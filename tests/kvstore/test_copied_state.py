@@ -10,8 +10,8 @@ from unittest.mock import patch
 import pytest
 import redis
 
+from kvstore.commands.dispatch import FUNCTIONS
 from kvstore.data.blocks import Directory
-from kvstore.data.functions import FUNCTIONS
 from kvstore.data.moment import Moment
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply

@@ -8,8 +8,8 @@ from zlib import crc32
 import pytest
 
 from benchmarks.blocks import new_store, write
+from kvstore.commands.dispatch import check
 from kvstore.data import hyperloglog
-from kvstore.data.functions import check
 from kvstore.data.hyperloglog import ELEMENT_BYTES_MAX, HyperLogLog
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.replies import Reply

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import redis
 
+from kvstore.commands.used_keys import note_run
 from kvstore.data import key_uses
 from kvstore.data.key_uses import KeyUses
 from kvstore.server.listener import TCPServer
@@ -84,7 +85,7 @@ def test_key_is_idle_since_its_last_use_or_change() -> None:
 def test_look_from_outside_is_no_use(line: str, is_use: bool) -> None:
     """As in Redis: else all keys would count as used when somebody browses them."""
     node = Node(counts=True)
-    node.uses.note_run(0, [line.encode().split()])
+    note_run(node.uses, 0, [line.encode().split()])
 
     assert node.uses_count(b"k") == 2 * is_use
 

@@ -18,10 +18,10 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.access.users import User, default_user
-from kvstore.data.functions import check
+from kvstore.commands import registry
+from kvstore.commands.dispatch import check
 from kvstore.data.value_types import Value
 from kvstore.errors import KVError
-from kvstore.protocol import commands
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_reply, encode_request
@@ -108,7 +108,7 @@ def _touched(store: KeyValueStore, notes: list[Noted], row: Command, argv: Argv)
     for each in notes:
         each.seen.clear()
         each.changed.clear()
-    if "write" in row.flags and not commands.only_reads(row, argv):
+    if "write" in row.flags and not registry.only_reads(row, argv):
         store.apply(store.applied_index + 1, encode_payload(NOW, argv))
     else:
         with suppress(KVError):
@@ -125,14 +125,14 @@ def test_request_when_it_is_done_then_it_touches_just_the_keys_that_it_names(
 ) -> None:
     store, notes = _noted_store()
     for row, argv in islice(_requests(seed), count):
-        names = commands.keys_of(row, argv)
+        names = registry.keys_of(row, argv)
         if _user(names).denial(row, argv) is not None:
             assert row.name in {"SORT", "SORT_RO"}, argv  # by patterns, it would read others
             continue
         seen = _touched(store, notes, row, argv)
         changed = set().union(*(each.changed for each in notes))
         assert seen | changed <= {*names}, argv
-        assert not changed or not commands.only_reads(row, argv), argv
+        assert not changed or not registry.only_reads(row, argv), argv
         if row.name not in _KEEPS_NOTES:
             for name in changed:
                 assert _user(names, read_only=name).denial(row, argv) is not None, (argv, name)
@@ -152,4 +152,4 @@ def test_command_getkeys_when_redis_knows_the_command_then_the_answer_is_the_sam
         theirs = redis.ask(b"".join(map(encode_request, requests)), len(requests))
     for argv, answer in zip(requests, theirs, strict=True):
         if not answer.startswith(b"-ERR Invalid command"):
-            assert encode_reply(commands.keys_of(commands.lookup(argv[2:]), argv[2:])) == answer
+            assert encode_reply(registry.keys_of(registry.lookup(argv[2:]), argv[2:])) == answer

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore.commands.registry import REQUESTS
 from kvstore.data import blocks, keyspace, long_strings
 from kvstore.data.value_types import unpack
-from kvstore.protocol.commands import REQUESTS
 from kvstore.protocol.replies import Pieces, Reply
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM, USERS_LEVEL

@@ -19,10 +19,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.access.users import default_user
-from kvstore.data import functions
+from kvstore.commands import dispatch, registry
 from kvstore.data.value_types import Value
 from kvstore.feeds.pubsub import Kind
-from kvstore.protocol import commands
 from kvstore.protocol.replies import joined
 from kvstore.protocol.resp import encode_request
 from kvstore.server.batch import Batch
@@ -133,7 +132,7 @@ def test_reads_between_writes_share_their_entry(server: TCPServer, node: PromptN
     Many reads together are not worth a place in the log. It is so too while a member runs an older version
     that knows all commands: an upgrade makes nobody wait.
     """
-    agree_on(node.store, commands.COMMANDS_LEVEL)
+    agree_on(node.store, registry.COMMANDS_LEVEL)
     assert server.service.takes_plain_writes()
     pairs = [(f"SET a {n}", "GET a", "GETS a", "INCR a", "TTL a") for n in range(10, 60)]
     sent = requests(*itertools.chain(*pairs), *["GET a"] * 1000, "SET a 1", "GET a")
@@ -542,20 +541,20 @@ def test_command_that_may_write_goes_to_the_log_only_with_the_option_for_it(
 def test_group_is_read_by_the_shorter_way_unless_the_client_may_wait() -> None:
     request = b"XREADGROUP GROUP group consumer %b 1 STREAMS stream >"
 
-    assert functions.plain_way([(request % b"COUNT").split()]) == "write"
-    assert functions.plain_way([(request % b"BLOCK").split()]) == ""
+    assert dispatch.plain_way([(request % b"COUNT").split()]) == "write"
+    assert dispatch.plain_way([(request % b"BLOCK").split()]) == ""
 
 
 @pytest.mark.slow
 @given(
     st.sampled_from([*[""] * 3, "SESSION DO 7 2 1", "SESSION DO 7 1 2", "SESSION DO 7 x 1"]),
-    st.sampled_from(sorted(commands.REQUESTS)),
+    st.sampled_from(sorted(registry.REQUESTS)),
     st.lists(st.binary(max_size=9), max_size=4),
 )
 def test_request_when_it_is_plain_then_it_has_nothing_left_to_check(
     session: str, name: bytes, words: list[bytes]
 ) -> None:
     argv = [*session.encode().split(), name, *words]
-    if way := functions.plain_way([argv]):
-        assert way in functions.check(argv).flags
-        assert not commands.names_unix_time(argv)
+    if way := dispatch.plain_way([argv]):
+        assert way in dispatch.check(argv).flags
+        assert not registry.names_unix_time(argv)

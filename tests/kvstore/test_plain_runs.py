@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.blocks import new_store
+from kvstore.commands.requests import RequestParser
 from kvstore.data.changes import Copied, Slice
 from kvstore.data.keyspace import WatchedKeys
 from kvstore.data.moment import ExpiredKeysError
@@ -19,7 +20,6 @@ from kvstore.errors import KVError
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PlainGets, PlainSets
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.protocol.requests import RequestParser
 from kvstore.protocol.resp import encode_reply, encode_request, scan_whole
 from kvstore.state.payload import (
     BATCH_BYTES_MAX,

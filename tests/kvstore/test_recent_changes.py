@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
+from kvstore.commands.change_messages import Change, Form, encode
 from kvstore.feeds.recent_changes import RecentChanges, writes_in
 from kvstore.feeds.watch_index import START_BYTES_MAX, WatchIndex
-from kvstore.protocol.change_messages import Change, Form, encode
 from kvstore.protocol.patterns import compile_glob
 from kvstore.protocol.resp import encode_request
 

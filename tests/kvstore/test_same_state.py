@@ -14,7 +14,7 @@ from contextlib import nullcontext, suppress
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.data.functions import check
+from kvstore.commands.dispatch import check
 from kvstore.data.moment import ExpiredKeysError
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Later, Reply

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.commands.registry import COMMANDS
 from kvstore.data.value_types import WrongTypeError
 from kvstore.errors import BadRequestError
-from kvstore.protocol.commands import COMMANDS
 from kvstore.protocol.replies import Argv
 from kvstore.scripts import observer
 from kvstore.scripts.observer import CallNotes, Calls, decode_shown, encode_shown, read_calls

@@ -23,8 +23,8 @@ import pytest
 import redis
 
 from kvstore.access.users import default_user
+from kvstore.commands import registry
 from kvstore.data.dump import with_trailer
-from kvstore.protocol import commands
 from kvstore.protocol.replies import EncodedReply
 from kvstore.scripts import process as script_process
 from kvstore.scripts import scripts
@@ -682,7 +682,7 @@ def test_scripts_when_one_meets_a_mistake_of_the_server_then_the_others_are_done
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ends: SimpleQueue[tuple[bytes, object]] = SimpleQueue()
-    keys_of = commands.keys_of
+    keys_of = registry.keys_of
 
     def fail_at_b(command: Any, argv: Any) -> Any:
         assert argv[-1] != b"b"
@@ -694,7 +694,7 @@ def test_scripts_when_one_meets_a_mistake_of_the_server_then_the_others_are_done
             run, default_user(), 2, {}, lambda outcome, _: ends.put((key, outcome)), "a test", b""
         )
 
-    monkeypatch.setattr(commands, "keys_of", fail_at_b)
+    monkeypatch.setattr(registry, "keys_of", fail_at_b)
     server.service.scripts.submit([job(b"a"), job(b"b"), job(b"c")])
     found = dict(ends.get(timeout=PATIENCE_S) for _ in range(3))
 

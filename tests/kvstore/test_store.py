@@ -12,12 +12,12 @@ import sys
 
 import pytest
 
-from kvstore.data.functions import ENTRIES, check
+from kvstore.commands.dispatch import ENTRIES, check
+from kvstore.commands.registry import COMMANDS, INTERNAL
 from kvstore.data.keyspace import EXPIRED_KEYS_BYTES_MAX
 from kvstore.data.long_strings import VALUE_BYTES_MAX
 from kvstore.data.moment import Deadline, ExpiredKeysError
 from kvstore.errors import KVError, MismatchError, TooLargeError
-from kvstore.protocol.commands import COMMANDS, INTERNAL
 from kvstore.protocol.replies import OK, Reply, SimpleString
 from kvstore.state.payload import encode_payload
 from kvstore.state.store import HISTORY_ENTRIES, KeyValueStore

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
+from kvstore.commands.registry import crc16_slot
 from kvstore.errors import NoPrimaryError, NotPrimaryError, OutcomeUnknownError
-from kvstore.protocol.commands import crc16_slot
 from kvstore.protocol.resp import encode_request
 from tests.support.cluster import PATIENCE_S, Cluster
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.data.blocking import places
+from kvstore.commands.blocking import places
 from kvstore.errors import KVError
 from kvstore.feeds.queues import Pipeline, Queues, turns
 from kvstore.state.store import KeyValueStore

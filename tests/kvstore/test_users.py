@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvstore.access.users import Denial, User, default_user, from_text, new_user, with_rules
-from kvstore.data.functions import check
+from kvstore.commands import registry
+from kvstore.commands.dispatch import check
 from kvstore.errors import BadRequestError
-from kvstore.protocol import commands, patterns
+from kvstore.protocol import patterns
 from kvstore.protocol.patterns import Matcher
 from kvstore.protocol.redis_names import REDIS_ALONE
 from kvstore.service.node_commands import FUNCTIONS
@@ -198,7 +199,7 @@ def test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_sa
     request_: str, keys: str
 ) -> None:
     argv = request_.encode().split()
-    assert commands.keys_of(check(argv), argv) == keys.encode().split()
+    assert registry.keys_of(check(argv), argv) == keys.encode().split()
 
 
 @pytest.mark.parametrize(
@@ -232,8 +233,8 @@ def test_subcommands_when_a_client_can_send_them_then_rules_know_them():
     """And no command is in both tables: one that comes to exist leaves the other."""
     for name, function in FUNCTIONS.items():
         if isinstance(function, Subcommands):
-            assert set(function.words) <= set(commands.COMMANDS[name].subcommands), name
-    assert not commands.COMMANDS.keys() & REDIS_ALONE.keys()
+            assert set(function.words) <= set(registry.COMMANDS[name].subcommands), name
+    assert not registry.COMMANDS.keys() & REDIS_ALONE.keys()
 
 
 def test_text_when_a_newer_version_wrote_it_then_the_rest_of_it_counts():

@@ -39,14 +39,14 @@ def newer_program(directory: Path) -> Path:
             (r'VERSION: Final = "[^"]*"', 'VERSION: Final = "9.9"'),
             (rf"level={PROGRAM.level},", f"level={level},"),
         ],
-        "kvstore/protocol/command_table.py": [
+        "kvstore/commands/server_table.py": [
             (
                 r'    _string\("APPEND key value"',
                 '    _string("APPENDIX key value", 3, "write", ONE, "9", "",\n'
                 rf"            level={level}),\n\g<0>",
             ),
         ],
-        "kvstore/data/functions.py": [
+        "kvstore/commands/dispatch.py": [
             (r'    "APPEND": strings.append,', r'\g<0> "APPENDIX": strings.append,')
         ],
     }

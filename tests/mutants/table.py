@@ -1235,7 +1235,7 @@ MUTANTS: Final = (
     Mutant(
         "names-taken-for-options",
         "a key or a group that is called like an option leads to keys that the request does not touch",
-        "kvstore/protocol/commands.py",
+        "kvstore/commands/registry.py",
         "        at += 1 + followers.get(word, 0)\n",
         "        at += 1\n",
         "tests/kvstore/test_users.py::test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_same",
@@ -1655,7 +1655,7 @@ MUTANTS: Final = (
     Mutant(
         "level-not-checked",
         "a write is proposed that not all members understand",
-        "kvstore/protocol/commands.py",
+        "kvstore/commands/registry.py",
         "    return command.level\n",
         "    return 1\n",
         seed=8,

@@ -15,6 +15,7 @@ import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -76,7 +77,8 @@ def growing(chance: random.Random) -> Iterator[Words]:
 def main(program: str, commit: str) -> None:
     """Everything below is that program's own."""
     sys.path.insert(0, program)
-    from kvstore.data.functions import check
+    is_older = Path(program, "kvstore/data/functions.py").exists()
+    check = import_module(f"kvstore.{'data.functions' if is_older else 'commands.dispatch'}").check
     from kvstore.errors import KVError
     from kvstore.state.payload import IN_DATABASE, PLAIN, encode_batch
     from kvstore.state.store import KeyValueStore

@@ -6,9 +6,9 @@ import re
 from pathlib import Path
 from typing import Final
 
+from kvstore.commands.registry import COMMANDS, required_level
+from kvstore.commands.server_table import INTERNAL_TABLE
 from kvstore.protocol.command import Command
-from kvstore.protocol.command_table import INTERNAL_TABLE
-from kvstore.protocol.commands import COMMANDS, required_level
 
 LEVEL: Final = 6
 KNOWN: Final = {

@@ -28,8 +28,8 @@ import cluster_manager
 import example_client
 from cluster_manager import ClusterManager
 from kvstore.client.login import Login
+from kvstore.commands.registry import COMMANDS
 from kvstore.manager.ports import free_ports
-from kvstore.protocol.commands import COMMANDS
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 import pytest
 
+from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
 from kvstore.protocol.command import Command
-from kvstore.protocol.commands import COMMANDS
 from kvstore.protocol.replies import Reply
 from tests.roads.nodes import Nodes
 from tests.roads.roads import Alone

@@ -18,8 +18,8 @@ from functools import cache
 from types import ModuleType
 from typing import Any, Final
 
-import kvstore.data.functions
-import kvstore.protocol.commands
+import kvstore.commands.dispatch
+import kvstore.commands.registry
 import kvstore.state.store
 import kvstore.state.upkeep
 from kvstore.data.keyspace import Keyspace
@@ -32,7 +32,7 @@ from tests.support.program import ROOT
 NEXT: Final = Program(PROGRAM.level + 1, "next")
 # The modules that are copied, in the order in which they import each other.
 _MODULES: Final = (
-    *("kvstore.version", "kvstore.protocol.commands", "kvstore.data.functions"),
+    *("kvstore.version", "kvstore.commands.registry", "kvstore.commands.dispatch"),
     *("kvstore.state.store", "kvstore.state.upkeep"),
 )
 

@@ -20,7 +20,9 @@ from types import TracebackType
 from typing import Self
 
 from kvstore.client.calls import OPEN_SESSION
-from kvstore.data.functions import check
+from kvstore.commands.dispatch import check
+from kvstore.commands.registry import acting
+from kvstore.commands.requests import RequestParser
 from kvstore.data.moment import ExpiredKeysError
 from kvstore.errors import (
     AccessError,
@@ -29,9 +31,7 @@ from kvstore.errors import (
     NotPrimaryError,
     WrongPasswordError,
 )
-from kvstore.protocol.commands import acting
 from kvstore.protocol.replies import OK, RepeatedReply, Reply, SimpleString
-from kvstore.protocol.requests import RequestParser
 from kvstore.protocol.resp import encode_reply
 from kvstore.state.payload import enclosed, encode_payload
 from kvstore.state.store import KeyValueStore

@@ -11,6 +11,7 @@ from itertools import pairwise
 from types import MappingProxyType
 from typing import Final, Literal
 
+from kvstore.commands.server_table import INTERNAL_TABLE, TABLE
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     UNIX_TIME_WORDS,
@@ -22,7 +23,6 @@ from kvstore.protocol.arguments import (
     wrong_arity,
 )
 from kvstore.protocol.command import Command
-from kvstore.protocol.command_table import INTERNAL_TABLE, TABLE
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import SESSION_WORDS, check_eval
 from kvstore.version import NEW_DUMPS_LEVEL, USERS_LEVEL

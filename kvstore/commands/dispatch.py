@@ -1,6 +1,6 @@
 """Which function does a command on keys, or checks it.
 
-A new type of value is a module of such functions, their rows in ``kvstore/protocol/command_table.py``,
+A new type of value is a module of such functions, their rows in ``kvstore/commands/server_table.py``,
 and their lines here. The other commands are about the connection, the server or the cluster:
 ``kvstore/service/`` has their functions.
 """
@@ -10,6 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from kvstore.commands.look_ups import counting
+from kvstore.commands.registry import COMMANDS, INTERNAL, keys_of, lookup
+from kvstore.commands.server_table import INTERNAL_TABLE, TABLE
 from kvstore.data import (
     bits,
     dump,
@@ -33,13 +36,10 @@ from kvstore.data import (
     whole_values,
 )
 from kvstore.data.keyspace import Keyspace
-from kvstore.data.look_ups import counting
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol import request_checks
 from kvstore.protocol.arguments import fits, parse_pop_count, printable, wrong_arity
 from kvstore.protocol.command import Command
-from kvstore.protocol.command_table import INTERNAL_TABLE, TABLE
-from kvstore.protocol.commands import COMMANDS, INTERNAL, keys_of, lookup
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.request_checks import KEY_BYTES_MAX, SESSION_WORDS
 from kvstore.version import PROGRAM

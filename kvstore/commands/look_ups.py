@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.commands.registry import keys_of, only_reads
 from kvstore.data.keyspace import Keyspace
 from kvstore.protocol.command import ALL, Command
-from kvstore.protocol.commands import keys_of, only_reads
 from kvstore.protocol.replies import Argv, Reply
 
 # MEMORY USAGE is about the key, and not about what it holds.

@@ -7,10 +7,10 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final, cast
 
-from kvstore.data.functions import FUNCTIONS
+from kvstore.commands.dispatch import FUNCTIONS
+from kvstore.commands.registry import name_of
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.value_types import LIST, WrongTypeError
-from kvstore.protocol.commands import name_of
 from kvstore.protocol.replies import Argv, Double, Reply
 
 _PUSHES: Final = {b"LEFT": b"LPUSH", b"RIGHT": b"RPUSH"}

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
+from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.block_list import BlockList
 from kvstore.data.consumer_groups import find_group
 from kvstore.data.group_commands import NoGroupError
@@ -23,7 +24,6 @@ from kvstore.data.stream_ids import format_id
 from kvstore.data.streams import ReadOptions, Stream, id_before, parse_xread
 from kvstore.data.value_types import LIST, SORTED_SET, STREAM, ValueType, type_of
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.commands import keys_of, lookup
 from kvstore.protocol.replies import Argv
 
 ENTRIES_MAX: Final = 1000  # of a stream that are looked at for those who wait

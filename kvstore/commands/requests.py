@@ -9,7 +9,7 @@ Rule 2: the time is linear in the bytes, whatever the sender does.
 Rule 3: a faulty request is an item in its place, a KVError among the requests. After a fault that
 leaves no way to find the next request, ``broken`` is set: answer what there is, then close.
 
-No I/O. Used by ``kvstore/server/connection.py``. Read on in ``kvstore/protocol/commands.py``.
+No I/O. Used by ``kvstore/server/connection.py``. Read on in ``kvstore/commands/registry.py``.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Literal
 
+from kvstore.commands import registry
+from kvstore.commands.lines import LineScanner, split_line
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol import commands
-from kvstore.protocol.lines import LineScanner, split_line
 from kvstore.protocol.parser import LINE_BYTES_MAX, HangUpError, Item, Parser
 from kvstore.protocol.resp import SEND_PARTS, RequestScanner, scan_whole
 
@@ -127,5 +127,5 @@ _MAY_BE_CUT: Final = "not done: the last line has no newline, so it may be cut. 
 
 
 def _only_asks(item: Item) -> bool:
-    row = None if isinstance(item, KVError) else commands.COMMANDS.get(commands.name_of(item[0]))
+    row = None if isinstance(item, KVError) else registry.COMMANDS.get(registry.name_of(item[0]))
     return row is not None and bool(row.flags & {"read", "asks"})

@@ -2,7 +2,7 @@
 
 Everything else follows from a row: the way that a request takes (to the log, to the store, or
 neither), HELP, COMMAND, completion in the prompt, the rights that it needs, what others may see of
-it, and the members that have to know it first. ``kvstore/data/functions.py`` says which function does
+it, and the members that have to know it first. ``kvstore/commands/dispatch.py`` says which function does
 a command on keys. The client library reads this table too.
 """
 

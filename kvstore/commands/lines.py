@@ -11,7 +11,7 @@ value that is JSON stands in it as JSON, any other as text; bytes that are not U
 ...}``.
 
 No I/O. The line that comes in is split here, and the line that goes out is made here;
-``kvstore/protocol/requests.py`` and ``kvstore/server/connection.py`` call it.
+``kvstore/commands/requests.py`` and ``kvstore/server/connection.py`` call it.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from kvstore.commands import registry
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -33,7 +34,6 @@ from kvstore.errors import (
     TooLargeError,
     WitnessError,
 )
-from kvstore.protocol import commands
 from kvstore.protocol.parser import LINE_BYTES_MAX, Item, refuse_browser, skip_blanks, unescape
 from kvstore.protocol.replies import (
     Argv,
@@ -56,7 +56,7 @@ Fields = Mapping[str, object]
 # The requests whose last argument is the rest of the line, with the number of words before it. They
 # may stand in a SESSION DO.
 _WORDS_BEFORE_REST: Final = {
-    name.encode(): row.line_rest for name, row in commands.COMMANDS.items() if row.line_rest
+    name.encode(): row.line_rest for name, row in registry.COMMANDS.items() if row.line_rest
 }
 _TAKES_REST = re.compile(
     rb"\s{0,8}(?:SESSION\s{1,8}DO\s{1,8}(?:\d{1,19}\s{1,8}){3})?"
@@ -290,7 +290,7 @@ def _fields(argv: Argv, reply: Reply, revision: int) -> Fields:
 def _error_fields(name: str, error: KVError) -> Fields:
     fields: dict[str, object] = {"status": "ERROR", "code": error.code, "message": str(error)}
     if isinstance(error, NotPrimaryError) and not isinstance(error, MovedAwayError):
-        command = commands.COMMANDS.get(name)
+        command = registry.COMMANDS.get(name)
         kind = "Reads" if command is not None and "read" in command.flags else "Writes"
         if not isinstance(error, WitnessError):
             fields["message"] = f"This node is not primary. {kind} not allowed."
@@ -341,7 +341,7 @@ def _session(argv: Argv, reply: Reply, revision: int) -> Fields:
         case b"CLOSE":
             return {"status": "OK", "closed": reply}
         case _:
-            return _fields(commands.acting(argv), reply, revision)
+            return _fields(registry.acting(argv), reply, revision)
 
 
 def _json(argv: Argv, reply: Reply, revision: int) -> Fields:

@@ -1,0 +1,1 @@
+"""Which commands are there, and what does a request need?"""
