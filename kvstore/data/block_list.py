@@ -49,7 +49,7 @@ class BlockList(Collection):
         for group in grouped(elements, BLOCK_BYTES_MAX):
             first = _beside(first, -1 if left else 1)
             new.append((0 if left else at + 1, first + _outwards(group, left=left), len(group)))
-        self._blocks.add_all(directory, new[::-1] if left else new)
+        self._blocks.add(directory, new[::-1] if left else new)
 
     def pop(self, *, left: bool) -> bytes:
         """Remove the element at one end. There has to be one."""

@@ -51,9 +51,8 @@ _LAST_ID: Final = b""  # the row that counts ids
 _VERSION: Final = 1  # of all rows: a block needs none
 NO_LIMIT: Final = inf  # however much is taken from it
 _GROUP: Final = 128  # blocks whose elements are counted together
-_MANY_BLOCKS: Final = (
-    30  # from so many on, new lists are made sooner than they come into the old ones
-)
+# From so many on, new lists are made sooner than they come into the old ones.
+_MANY_BLOCKS: Final = 30
 
 
 # Of a block: its boundary, its key, and how many elements it has.
@@ -131,23 +130,23 @@ class Directory(Rows):
             self.delete(at, at + 1)
         if place is not None:
             at = bisect_left(self.firsts, place[0])
-            self.insert(at, place[0], key)
-            self.recount(at, place[2])
+            self.insert(at, place)
 
-    def insert(self, at: int, first: bytes, key: bytes) -> None:
-        """A new block stands there, without elements yet."""
+    def insert(self, at: int, place: Place) -> None:
+        """A new block stands there."""
+        first, key, count = place
         self.firsts.insert(at, first)
         self.keys.insert(at, key)
-        self.counts.insert(at, 0)
+        self.counts.insert(at, count)
+        self.count += count
         insort(self.by_age, key)
         self._groups = None
 
     def insert_all(self, places: Sequence[tuple[int, Place]]) -> None:
         """New blocks, in order, each with the place that it has before any of them is there."""
         if len(places) < _MANY_BLOCKS:
-            for at, (first, key, count) in reversed(places):
-                self.insert(at, first, key)
-                self.recount(at, count)
+            for at, place in reversed(places):
+                self.insert(at, place)
             return
         firsts, keys, counts, start = self.firsts, self.keys, self.counts, 0
         self.firsts, self.keys, self.counts = [], [], []
@@ -185,13 +184,6 @@ class Directory(Rows):
         self.count += more
         if self._groups is not None:
             self._groups[at // _GROUP] += more
-
-    def recount_all(self, counts: Mapping[int, int]) -> None:
-        """The same for many."""
-        self.count += sum(counts.values()) - sum(map(self.counts.__getitem__, counts))
-        for at, count in counts.items():
-            self.counts[at] = count
-        self._groups = None
 
     def before(self, at: int) -> int:
         """How many elements the blocks before this one have."""
@@ -412,47 +404,16 @@ class Blocks:
         assert type(directory) is Directory
         return directory
 
-    def add(self, directory: Directory, at: int, block: bytes, count: int) -> None:
-        """Put a new block there."""
-        key = _BLOCK_KEY.pack(directory.id, self._new_id())
-        directory.insert(at, boundary(block), key)
-        directory.recount(at, count)
-        self.write(directory, key, block)
-
-    def add_all(self, directory: Directory, added: Sequence[tuple[int, bytes, int]]) -> None:
-        """``add`` for many: at, block and count of each, in order. See ``Directory.insert_all``."""
+    def add(self, directory: Directory, added: Sequence[tuple[int, bytes, int]]) -> None:
+        """New blocks, in order: at, block and count of each. See ``Directory.insert_all``."""
         if not added:
             return
-        number = self._new_id(len(added))
-        keys = [_BLOCK_KEY.pack(directory.id, number + i) for i in range(len(added))]
-        self.changes.touch_all(keys)
-        self._count_in(
-            directory, {}, dict(zip(keys, [block for _, block, _ in added], strict=True))
-        )
-        directory.insert_all(
-            [
-                (at, (boundary(block), key, count))
-                for key, (at, block, count) in zip(keys, added, strict=True)
-            ]
-        )
-
-    def write_all(self, directory: Directory, blocks: Mapping[bytes, bytes]) -> None:
-        """``write`` for many blocks that a collection has."""
-        self.changes.touch_all(blocks.keys())
-        old = dict(zip(blocks, map(directory.blocks.__getitem__, blocks), strict=True))
-        self._count_in(directory, old, blocks)
-
-    def _count_in(self, rows: Rows, old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> None:
-        """Put the new blocks into the place of the old ones."""
-        size_bytes = (len(new) - len(old)) * BLOCK_OVERHEAD_BYTES
-        size_bytes += sum(map(len, new.values())) - sum(map(len, old.values()))
-        change = sum(map(crc32, new.values(), map(crc32, new)))
-        change -= sum(map(crc32, old.values(), map(crc32, old)))
-        rows.blocks.update(new)
-        rows.memory_bytes += size_bytes
-        self.memory_bytes += size_bytes
-        rows.hash += change
-        self.hash += change
+        places = []
+        for number, (at, block, count) in enumerate(added, self._new_id(len(added))):
+            key = _BLOCK_KEY.pack(directory.id, number)
+            self.write(directory, key, block)
+            places.append((at, (boundary(block), key, count)))
+        directory.insert_all(places)
 
     def remove(self, directory: Directory, start: int, stop: int) -> None:
         """Delete the blocks from one place to before another."""

@@ -190,8 +190,6 @@ class Collection:
             for block, count in written.values():
                 self._write(0, block if count else b"", 0)
             return
-        blocks: dict[bytes, bytes] = {}
-        counts: dict[int, int] = {}
         added: list[tuple[int, bytes, int]] = []
         empty, small = [], []
         for at, (block, count) in written.items():
@@ -203,11 +201,9 @@ class Collection:
                 continue
             elif len(block) < MERGED_BYTES_MAX and count < directory.counts[at]:
                 small.append(at)
-            blocks[directory.keys[at]] = block
-            counts[at] = count
-        directory.recount_all(counts)
-        self._blocks.write_all(directory, blocks)
-        self._blocks.add_all(directory, added)
+            self._blocks.write(directory, directory.keys[at], block)
+            directory.recount(at, count)
+        self._blocks.add(directory, added)
         self._remove_blocks(empty)
         for at in reversed(small):  # the last one first, so that the others stay where they are
             self._merge(at - bisect_left(empty, at))
@@ -243,7 +239,7 @@ class Collection:
         self.part, self._directory = self._blocks.new_collection()
         groups = [*grouped(elements, BLOCK_BYTES_MAX * self._fill_factor)]
         added = zip(repeat(0), *blocks_of(self._boundaries(groups), groups), strict=False)
-        self._blocks.add_all(self._directory, [*added])
+        self._blocks.add(self._directory, [*added])
 
     def _boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
         """For the first blocks of a collection, which get these elements."""
@@ -266,7 +262,9 @@ class Collection:
         block = block_of(directory.firsts[at], elements[:half])
         self._blocks.write(directory, directory.keys[at], block)
         directory.recount(at, half)
-        self._blocks.add(directory, at + 1, block_of(first, elements[half:]), len(elements) - half)
+        self._blocks.add(
+            directory, [(at + 1, block_of(first, elements[half:]), len(elements) - half)]
+        )
 
     def _merge(self, at: int) -> None:
         """Put a block and a neighbour into one, if both are small."""

@@ -272,8 +272,7 @@ def test_directory_finds_an_element_among_many_blocks() -> None:
     """It counts in groups, which have to follow each change."""
     directory, chance = Directory(1), random.Random(1)
     for number in range(700):
-        directory.insert(number, b"%03d" % number, b"%03d" % number)
-        directory.recount(number, chance.randrange(1, 5))
+        directory.insert(number, (b"%03d" % number, b"%03d" % number, chance.randrange(1, 5)))
     places = [(at, i) for at, count in enumerate(directory.counts) for i in range(count)]
 
     assert [directory.find(index) for index in range(directory.count)] == places
