@@ -24,6 +24,8 @@ from functools import cached_property
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from kvstore.commands import registry
+from kvstore.data.sort import sort_options
+from kvstore.data.strings import set_reads
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.command import NONE, Command
@@ -128,7 +130,7 @@ def key_flags(command: Command, argv: Argv) -> tuple[str, str]:
         return command.uses[0], command.uses[-1]
     if not command.flags & {"write", "script"} or command.name.endswith("_RO"):
         return "RO access", "RO access"
-    if command.name == "SET" and not registry.has_option(command, argv, (b"GET", b"IFEQ")):
+    if command.name == "SET" and not set_reads(argv):
         return "OW update", ""
     if registry.only_reads(command, argv):
         return "RO access", ""
@@ -240,9 +242,9 @@ class User:
     def _pattern_denial(self, command: Command, argv: Argv) -> Denial | None:
         """What a user who may not read all keys can't do: SORT by others, or get them."""
         if command.name in ("SORT", "SORT_RO") and not self._may_read_all:
-            for word, at in registry.options_of(command, argv):
-                if word == b"GET" or (word == b"BY" and b"*" in b"".join(argv[at + 1 : at + 2])):
-                    return Denial("key", printable(argv[at + 1]), option=word.decode())
+            for word, rest in sort_options(argv):
+                if word == b"GET" or (word == b"BY" and b"*" in b"".join(rest)):
+                    return Denial("key", printable(b"".join(rest)), option=word.decode())
         return None
 
     @property

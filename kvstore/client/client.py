@@ -63,7 +63,7 @@ from kvstore.client.pool import (
 from kvstore.client.stored import StoredHash, StoredList, StoredSet
 from kvstore.client.watch import Changes
 from kvstore.commands.dispatch import check
-from kvstore.commands.server_table import TABLE
+from kvstore.commands.registry import TABLE
 from kvstore.errors import (
     BadRequestError,
     BusyError,

@@ -38,7 +38,7 @@ def counting(
             return reply
 
         return read_and_write
-    if command.writes_with:
+    if command.only_reads:
 
         def read_or_write(keys: Keyspace, argv: Argv) -> Reply:
             reply = function(keys, argv)

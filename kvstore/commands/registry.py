@@ -1,4 +1,8 @@
-"""What the command table says of a request. This is its row, its keys, and its words for others.
+"""The table of all commands, and what it says of a request: its row, its keys, its words for others.
+
+Everything else follows from a row: the way that a request takes (to the log, to the store, or
+neither), HELP, COMMAND, completion in the prompt, the rights that it needs, what others may see of
+it, and the members that have to know it first. The client library reads this table too.
 
 Nothing here needs a store, a connection or a clock.
 """
@@ -6,33 +10,52 @@ Nothing here needs a store, a connection or a clock.
 from __future__ import annotations
 
 import binascii
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from itertools import pairwise
 from types import MappingProxyType
 from typing import Final, Literal
 
-from kvstore.commands.server_table import INTERNAL_TABLE, TABLE
-from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import (
-    UNIX_TIME_WORDS,
-    canonical_int,
-    fits,
-    parse_timeout_ms,
-    parse_wait_ms,
-    printable,
-    wrong_arity,
+from kvstore.commands import server_table
+from kvstore.data import (
+    bits,
+    dump,
+    geo,
+    group_commands,
+    hashes,
+    hyperloglog,
+    increx,
+    keys,
+    lcs,
+    lists,
+    sets,
+    sort,
+    sorted_set_members,
+    sorted_set_ranges,
+    sorted_set_unions,
+    stream_info,
+    streams,
+    strings,
+    whole_values,
 )
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import fits, printable, wrong_arity
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import SESSION_WORDS, check_eval
-from kvstore.version import NEW_DUMPS_LEVEL, USERS_LEVEL
 
-# Of a RESTORE that all members can do from level 4 on.
-OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
-# The first byte of a dump is its type: see ``kvstore/data/rdb.py``. Members of version 0.5.0 know those up to this.
-LAST_OLD_DUMP: Final = b"\x19"
+# The modules that declare commands on keys, in the order of HELP and the docs.
+_MODULES: Final = (
+    *(strings, whole_values, increx, lcs, bits, keys, dump, sort, hashes, lists, sets),
+    *(sorted_set_members, sorted_set_ranges, sorted_set_unions, geo, hyperloglog),
+    *(streams, group_commands, stream_info),
+)
+DECLARED: Final = tuple(each for module in _MODULES for each in module.commands.declared)
+TABLE: Final = (*(row for row, _ in DECLARED), *server_table.TABLE)
+# No client may send these.
+INTERNAL_TABLE: Final = (*(row for row, _ in keys.internal.declared), *server_table.INTERNAL_TABLE)
 
 COMMANDS: Final[Mapping[str, Command]] = MappingProxyType({row.name: row for row in TABLE})
+assert len(COMMANDS) == len(TABLE), "two commands have one name"
 INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 
 
@@ -93,27 +116,9 @@ def full_name_of(argv: Argv) -> str:
 # ---- What a request is about -------------------------------------------------------------------
 
 
-def options_of(command: Command, argv: Argv) -> Iterator[tuple[bytes, int]]:
-    """Each option of a request in capitals, and its place.
-
-    A key, a group or a member may have the name of an option. So this goes from one option to the
-    next, as the command itself does, and never looks for a word.
-    """
-    at, followers = command.options
-    while at < len(argv):
-        word = argv[at].upper()
-        yield word, at
-        at += 1 + followers.get(word, 0)
-
-
-def has_option(command: Command, argv: Argv, wanted: Collection[bytes]) -> bool:
-    """Whether a request has one of these options."""
-    return any(word in wanted for word, _ in options_of(command, argv))
-
-
 def only_reads(command: Command, argv: Argv) -> bool:
     """Whether a request lacks the options with which the command writes."""
-    return bool(command.writes_with) and not has_option(command, argv, command.writes_with)
+    return command.only_reads is not None and command.only_reads(argv)
 
 
 def has_write_subcommand(command: Command, argv: Argv) -> bool:
@@ -132,10 +137,8 @@ def required_level(argv: Argv) -> int:
     """The level that all members must have reached before this checked write may be proposed."""
     argv = acting(argv)
     command = lookup(argv)
-    if command.name == "RESTORE" and argv[3][:1] == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
-        return USERS_LEVEL  # a string, which members knew before there were collections
-    if command.name in ("RESTORE", "RESTORE-ASKING") and argv[3][:1] > LAST_OLD_DUMP:
-        return NEW_DUMPS_LEVEL
+    if command.level_of is not None:
+        return command.level_of(argv)
     return command.level
 
 
@@ -147,23 +150,8 @@ def keys_of(command: Command, argv: Argv) -> list[bytes]:
     if command.group == "pubsub":
         return []
     end = command.last_key + (len(argv) if command.last_key < 0 else 0) + 1
-    keys = list(argv[command.first_key : end : command.key_step]) if command.first_key else []
-    return keys + _more_keys(command, argv) if command.more_keys else keys
-
-
-def _more_keys(command: Command, argv: Argv) -> list[bytes]:
-    """The keys that have no fixed place. None, if a wrong request does not tell them."""
-    kind, _, number = command.more_keys.partition(" ")
-    if kind in ("numkeys", "numpairs"):
-        at, step = int(number), 2 if kind == "numpairs" else 1
-        count = canonical_int(argv[at]) or 0
-        return list(argv[at + 1 : at + 1 + max(count, 0) * step : step])
-    if kind == "streams":
-        rests = (argv[at + 1 :] for word, at in options_of(command, argv) if word == b"STREAMS")
-        rest = next(rests, ())
-        return list(rest[: len(rest) // 2])
-    places = [at + 1 for word, at in options_of(command, argv) if word in command.writes_with]
-    return [key for at in places[-1:] for key in argv[at : at + 1]]  # the last STORE counts
+    names = list(argv[command.first_key : end : command.key_step]) if command.first_key else []
+    return [*names, *command.more_keys(argv)] if command.more_keys else names
 
 
 def wait_ms(argv: Argv) -> int | None:
@@ -171,24 +159,15 @@ def wait_ms(argv: Argv) -> int | None:
 
     Raises BadRequestError.
     """
-    command = lookup(argv)
-    if "blocking" not in command.flags:
-        return None
-    if command.group != "stream":
-        return parse_wait_ms(argv[1] if command.more_keys else argv[-1])
-    for word, at in options_of(command, argv):
-        if word == b"STREAMS":
-            break
-        if word == b"BLOCK":
-            return parse_timeout_ms(b"".join(argv[at + 1 : at + 2]))
-    return None
+    read = lookup(argv).wait_ms
+    return read(argv) if read else None
 
 
 def names_unix_time(argv: Argv) -> bool:
-    """Whether a write names the moment when a key expires, rather than its time to live."""
+    """Whether a checked write names the moment when a key expires, rather than its time to live."""
     argv = acting(argv)
-    words = argv[0], *argv[2:8], *argv[8:][-4:]  # keys or fields may stand before the options
-    return len(argv) > 2 and not UNIX_TIME_WORDS.isdisjoint(map(bytes.upper, words))
+    row = REQUESTS.get(argv[0].upper())
+    return row is not None and row.names_unix_time is not None and row.names_unix_time(argv)
 
 
 # This store refuses them, but those who come from Redis may try.

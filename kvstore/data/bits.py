@@ -1,7 +1,4 @@
-"""The commands on bits. Bit 0 is the highest one of the first byte.
-
-The rules for these functions are those of ``kvstore/data/strings.py``.
-"""
+"""The commands on bits. Bit 0 is the highest one of the first byte."""
 
 from __future__ import annotations
 
@@ -11,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import reduce
 from typing import Final, NamedTuple
 
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.long_strings import (
     VALUE_BYTES_MAX,
@@ -21,8 +19,10 @@ from kvstore.data.long_strings import (
     save_string,
 )
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import parse_int, syntax_error
+from kvstore.protocol.arguments import options_of, parse_int, syntax_error
 from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("bitmap", level=4)
 
 _NO_OFFSET: Final = "bit offset is not an integer or out of range"
 
@@ -46,8 +46,10 @@ def parse_getbit(argv: Argv) -> int:
     return parse_offset(argv[2])
 
 
-def getbit(keys: Keyspace, argv: Argv) -> Reply:
-    return _field(find_string(keys, argv[1]) or b"", parse_getbit(argv), 1)
+@commands.read("GETBIT key offset", "2.2.0 fast", parse_getbit)
+def getbit(keys: Keyspace, key: bytes, offset: int) -> Reply:
+    """Returns one bit of a value. Bit 0 is the highest of the first byte."""
+    return _field(find_string(keys, key) or b"", offset, 1)
 
 
 def parse_setbit(argv: Argv) -> tuple[int, int]:
@@ -58,8 +60,10 @@ def parse_setbit(argv: Argv) -> tuple[int, int]:
     return offset, int(argv[3])
 
 
-def setbit(keys: Keyspace, argv: Argv) -> Reply:
-    key, (offset, bit) = argv[1], parse_setbit(argv)
+@commands.write("SETBIT key offset bit", "2.2.0", parse_setbit)
+def setbit(keys: Keyspace, key: bytes, asked: tuple[int, int]) -> Reply:
+    """Sets one bit of a value. Returns the old bit."""
+    offset, bit = asked
     value = edit_string(keys, key)
     old_bit = _field(value, offset, 1)
     _set_field(value, offset, 1, bit)
@@ -110,15 +114,17 @@ def _range(value: bytes | LongString, words: Sequence[bytes]) -> _Range | None:
     return _Range(first // 8, data, before | after)
 
 
-def bitcount(keys: Keyspace, argv: Argv) -> Reply:
-    value = find_string(keys, argv[1])
+@commands.read("BITCOUNT key [start end [BYTE|BIT]]", "2.6.0")
+def bitcount(keys: Keyspace, key: bytes, words: Argv) -> Reply:
+    """Counts the bits that are 1."""
+    value = find_string(keys, key)
     if value is None:
         return 0
-    if len(argv) == 3:
+    if len(words) == 1:
         raise syntax_error()
-    if len(argv) in (4, 5) and parse_int(argv[3]) < parse_int(argv[2]) < 0:
+    if len(words) in (2, 3) and parse_int(words[1]) < parse_int(words[0]) < 0:
         return 0  # whatever the unit is, as in Redis
-    part = _range(value, argv[2:])
+    part = _range(value, words)
     return 0 if part is None else part.bits.bit_count()
 
 
@@ -130,8 +136,10 @@ def parse_bitpos(argv: Argv) -> int:
     return bit
 
 
-def bitpos(keys: Keyspace, argv: Argv) -> Reply:
-    bit, value = parse_bitpos(argv), find_string(keys, argv[1])
+@commands.read("BITPOS key bit [start [end [BYTE|BIT]]]", "2.8.7", parse_bitpos)
+def bitpos(keys: Keyspace, key: bytes, argv: Argv, bit: int) -> Reply:
+    """Returns the position of the first bit that is 0 or 1, or -1."""
+    value = find_string(keys, key)
     if value is None:
         return -1 if bit else 0
     part = _range(value, argv[3:])
@@ -155,31 +163,36 @@ _OPERATIONS: Final[Mapping[bytes, Callable[[int, int], int]]] = {
 }
 
 
-def check_bitop(argv: Argv) -> None:
-    """Check the operation and the number of its keys. Raises BadRequestError."""
+def parse_bitop(argv: Argv) -> bytes:
+    """The operation, if the number of keys fits it. Raises BadRequestError."""
     name = argv[1].upper()
     if name == b"NOT" and len(argv) != 4:
         raise BadRequestError("BITOP NOT must be called with a single source key.")
     if name != b"NOT" and name not in _OPERATIONS:
         raise syntax_error()
+    return name
 
 
-def bitop(keys: Keyspace, argv: Argv) -> Reply:
-    """The length of the result. Shorter strings are followed by zeros."""
-    check_bitop(argv)
-    name, target = argv[1].upper(), argv[2]
-    values = [(find_string(keys, key) or b"")[:] for key in argv[3:]]
+@commands.write(
+    "BITOP operation key source [source ...]", "2.6.0: OW update, RO access", parse_bitop
+)
+def bitop(keys: Keyspace, key: bytes, sources: Argv, name: bytes) -> Reply:
+    """Combines values bit by bit (AND, OR, XOR or NOT), and stores the result in a key.
+
+    The length of the result. Shorter strings are followed by zeros.
+    """
+    values = [(find_string(keys, source) or b"")[:] for source in sources]
     length = max(map(len, values))
     if not length:
-        if keys.get(target) is not None:
-            keys.delete(target)
+        if keys.get(key) is not None:
+            keys.delete(key)
         return 0
     numbers = (int.from_bytes(value.ljust(length, b"\0")) for value in values)
     if name == b"NOT":
         result = next(numbers) ^ ((1 << 8 * length) - 1)
     else:
         result = reduce(_OPERATIONS[name], numbers)
-    keys.put(target, result.to_bytes(length))
+    keys.put(key, result.to_bytes(length))
     return length
 
 
@@ -220,24 +233,26 @@ def parse_bitfield(argv: Argv) -> Sequence[_Operation]:
     return operations
 
 
-def _operations(words: Sequence[bytes]) -> Iterator[_Operation]:
+_WIDTHS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
+
+
+def _operations(words: Argv) -> Iterator[_Operation]:
     overflow = b"WRAP"
-    at = 0
-    while at < len(words):
-        name, rest = words[at].upper(), words[at + 1 : at + 4]
-        if name == b"OVERFLOW" and rest:
+    for name, rest in options_of(words, _WIDTHS):
+        if len(rest) != _WIDTHS.get(name):
+            raise syntax_error()
+        if name == b"OVERFLOW":
             overflow = rest[0].upper()
             if overflow not in {b"WRAP", b"SAT", b"FAIL"}:
                 raise BadRequestError("Invalid OVERFLOW type specified")
-            at += 2
-        elif name == b"GET" and len(rest) >= 2:
-            yield _Operation(name, *_place(*rest[:2]))
-            at += 3
-        elif name in (b"SET", b"INCRBY") and len(rest) >= 3:
-            yield _Operation(name, *_place(*rest[:2]), parse_int(rest[2]), overflow)
-            at += 4
+        elif name == b"GET":
+            yield _Operation(name, *_place(*rest))
         else:
-            raise syntax_error()
+            yield _Operation(name, *_place(*rest[:2]), parse_int(rest[2]), overflow)
+
+
+def _only_reads(argv: Argv) -> bool:
+    return all(name not in (b"SET", b"INCRBY") for name, _ in options_of(argv[2:], _WIDTHS))
 
 
 def _place(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
@@ -253,9 +268,21 @@ def _place(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
     return found[1] == b"i", bits, parse_offset(offset, bits)
 
 
-def bitfield(keys: Keyspace, argv: Argv) -> Reply:
-    """BITFIELD and BITFIELD_RO. The value grows even if nothing comes to stand there."""
-    key, operations = argv[1], parse_bitfield(argv)
+@commands.write(
+    "BITFIELD key [GET type offset|SET type offset n|INCRBY type offset n|OVERFLOW WRAP|OVERFLOW "
+    "SAT|OVERFLOW FAIL ...]",
+    "3.2.0",
+    parse_bitfield,
+    only_reads=_only_reads,
+)
+@commands.read("BITFIELD_RO key [GET type offset ...]", "6.0.0 fast", parse_bitfield)
+def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Reply:
+    """Reads and changes integers of 1 to 64 bits within a value, such as u8 or i16.
+
+    BITFIELD_RO: Like BITFIELD, but can only read.
+
+    The value grows even if nothing comes to stand there.
+    """
     value = edit_string(keys, key)
     ends = [(each.offset + each.bits + 7) // 8 for each in operations if each.name != b"GET"]
     value.extend(bytes(max(0, max(ends, default=0) - len(value))))

@@ -11,17 +11,25 @@ from typing import Final, NamedTuple
 
 from kvstore.data.contents import read_content, write_content
 from kvstore.data.crc64 import crc64
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.rdb import Content, ForeignTypeError, RdbError, Reader, read_value, write_value
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, Expiry, parse_expiry, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply
+from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, USERS_LEVEL
+
+commands: Final = Commands("generic", level=6)
 
 VERSION: Final = 10  # of the format, as Redis 7.0 writes it
 # For all nodes hold still while one reads the elements: some 30 ms a MiB.
 DUMP_BYTES_MAX: Final = 32 * 1024 * 1024
 _MEMORY_FACTOR: Final = 4  # a value takes less than so many times the memory of its dump
 _TRAILER_BYTES: Final = 10
+# Of a RESTORE that all members can do from level 4 on.
+OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
+# The first byte of a dump is its type: see ``kvstore/data/rdb.py``. Members of version 0.5.0 know those up to this.
+LAST_OLD_DUMP: Final = b"\x19"
 
 # ---- Dumps ---------------------------------------------------------------------------------------
 
@@ -81,11 +89,13 @@ class BusyKeyError(BadRequestError):
     resp_code = "BUSYKEY"
 
 
-def dump(keys: Keyspace, argv: Argv) -> Reply:
-    value = keys.get(argv[1])
+@commands.read("DUMP key", "2.6.0 resp")
+def dump(keys: Keyspace, key: bytes) -> Reply:
+    """Returns a value in the form that RESTORE accepts, here and in Redis."""
+    value = keys.get(key)
     if value is None:
         return None
-    if keys.memory_usage(argv[1]) > _MEMORY_FACTOR * DUMP_BYTES_MAX:
+    if keys.memory_usage(key) > _MEMORY_FACTOR * DUMP_BYTES_MAX:
         raise _too_large("DUMP")
     data = encode_dump(read_content(keys, value))
     if len(data) > DUMP_BYTES_MAX:
@@ -144,15 +154,44 @@ def check_restore(argv: Argv) -> None:
     check_dump(argv[3])
 
 
-def restore(keys: Keyspace, argv: Argv) -> Reply:
-    key, options = argv[1], parse_restore(argv)
+def _level_of(argv: Argv) -> int:
+    """The level at which all members can read the dump of a RESTORE."""
+    kind = argv[3][:1]
+    if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
+        return USERS_LEVEL  # a string, which members knew before there were collections
+    return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP else BLOCKS_LEVEL
+
+
+@commands.write(
+    "RESTORE key ttl dump [REPLACE|ABSTTL|IDLETIME seconds|FREQ frequency ...]",
+    "2.6.0 resp: OW update",
+    parse_restore,
+    check=check_restore,
+    level_of=_level_of,
+    names_unix_time=lambda argv: True,  # a dump may hold such moments
+    also="dangerous",
+)
+@commands.write(
+    "RESTORE-ASKING key ttl dump [REPLACE|ABSTTL|IDLETIME seconds|FREQ frequency ...]",
+    "3.0.0 resp: OW update",
+    parse_restore,
+    check=check_restore,
+    level_of=_level_of,
+    names_unix_time=lambda argv: True,  # a dump may hold such moments
+    also="dangerous",
+)
+def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) -> Reply:
+    """Sets a key to what DUMP has returned. With ttl 0, the key never expires.
+
+    RESTORE-ASKING: The same as RESTORE, for nodes of a Redis Cluster that move keys.
+    """
     is_there = keys.get(key) is not None
     if is_there and not options.replace:
         raise BusyKeyError("Target key name already exists.")
     expiry = options.expiry
     deadline = keys.deadline_after(expiry) if expiry else None
     if deadline is None or not keys.moment.has_passed(deadline):
-        keys.put(key, write_content(keys, decode_dump(argv[3])), deadline, "restore")
+        keys.put(key, write_content(keys, decode_dump(dump)), deadline, "restore")
     elif is_there:  # otherwise nothing happens, not even for clients that watch the key
         keys.put(key, b"", deadline)
     return OK

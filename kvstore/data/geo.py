@@ -1,7 +1,4 @@
-"""The commands on places. They are members of a sorted set, and their scores are geohashes.
-
-The rules for these functions are those of ``kvstore/data/strings.py``.
-"""
+"""The commands on places. They are members of a sorted set, and their scores are geohashes."""
 
 from __future__ import annotations
 
@@ -11,13 +8,16 @@ from typing import Final, NamedTuple
 
 from kvstore.data import geohash
 from kvstore.data.blocks import READ_ALONE, Blocks
+from kvstore.data.declare import Commands
 from kvstore.data.geohash import LATITUDE_MAX, LONGITUDE_MAX, Area, Bounds, Cell, Place
 from kvstore.data.keyspace import Keyspace
-from kvstore.data.sorted_set_members import Addition, add
+from kvstore.data.sorted_set_members import Addition, zadd
 from kvstore.data.sorted_sets import SortedSet, find, store
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import parse_double, parse_int, printable, syntax_error
+from kvstore.protocol.arguments import options_of, parse_double, parse_int, printable, syntax_error
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Reply
+
+commands: Final = Commands("geo", level=6)
 
 # ---- Arguments ---------------------------------------------------------------------------------
 
@@ -70,6 +70,7 @@ class Search(NamedTuple):
     fields: frozenset[bytes] = frozenset()  # _FIELDS that the reply has
     target: bytes | None = None  # the key that gets the result
     stores_distances: bool = False
+    event: str = "geosearchstore"
 
     def with_circle(self, radius: bytes, unit: bytes) -> Search:
         """Raises BadRequestError."""
@@ -132,34 +133,42 @@ def _require_limit(search: Search) -> None:
         raise BadRequestError("the ANY argument requires COUNT argument")
 
 
-def _with_options(search: Search, words: Argv, *, may_store: bool) -> Search:
-    """With the options of GEORADIUS or one of its kin."""
-    rest = iter(words)
-    for word in map(bytes.upper, rest):
-        if may_store and word in {b"STORE", b"STOREDIST"}:
-            (target,) = _take(rest, 1)
-            search = search._replace(target=target, stores_distances=word == b"STOREDIST")
-        else:
-            search = _with_option(search, word, rest)
-    _require_no_fields(search, "STORE option in GEORADIUS")
-    _require_limit(search)
-    return search
+# How many words follow an option of GEORADIUS.
+_WIDTHS: Final = {b"COUNT": 1, b"STORE": 1, b"STOREDIST": 1}
+_STORES: Final = (b"STORE", b"STOREDIST")
 
 
-def _may_store(argv: Argv) -> bool:
-    return not argv[0].upper().endswith(b"_RO")
+def _is_by_member(argv: Argv) -> bool:
+    return b"BYMEMBER" in argv[0].upper()
+
+
+def _radius_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
+    return options_of(argv[5 if _is_by_member(argv) else 6 :], _WIDTHS)
 
 
 def parse_georadius(argv: Argv) -> Search:
-    """The arguments of GEORADIUS or GEORADIUS_RO. Raises BadRequestError."""
-    search = Search(argv[1], _parse_place(*argv[2:4])).with_circle(*argv[4:6])
-    return _with_options(search, argv[6:], may_store=_may_store(argv))
+    """The arguments of GEORADIUS or one of its kin. Raises BadRequestError."""
+    if _is_by_member(argv):
+        search = Search(argv[1], argv[2]).with_circle(*argv[3:5])
+    else:
+        search = Search(argv[1], _parse_place(*argv[2:4])).with_circle(*argv[4:6])
+    for word, rest in _radius_options(argv):
+        if word in _STORES and rest and not argv[0].upper().endswith(b"_RO"):
+            search = search._replace(target=rest[0], stores_distances=word == b"STOREDIST")
+        else:
+            search = _with_option(search, word, iter(rest))
+    _require_no_fields(search, "STORE option in GEORADIUS")
+    _require_limit(search)
+    return search._replace(event="georadiusstore")
 
 
-def parse_georadiusbymember(argv: Argv) -> Search:
-    """The same for GEORADIUSBYMEMBER and GEORADIUSBYMEMBER_RO."""
-    search = Search(argv[1], argv[2]).with_circle(*argv[3:5])
-    return _with_options(search, argv[5:], may_store=_may_store(argv))
+def _stored(argv: Argv) -> Argv:
+    """The key that gets the result of GEORADIUS, if there is one. The last STORE counts."""
+    return [(), *(rest for word, rest in _radius_options(argv) if word in _STORES)][-1]
+
+
+def _only_reads(argv: Argv) -> bool:
+    return not _stored(argv)
 
 
 def parse_geosearch(argv: Argv) -> Search:
@@ -219,19 +228,29 @@ def _place(members: SortedSet, name: bytes) -> Place | None:
     return None if score is None else geohash.decode(score)
 
 
-def geoadd(keys: Keyspace, argv: Argv) -> Reply:
-    return add(keys, argv[1], parse_geoadd(argv))
+@commands.write(
+    "GEOADD key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]",
+    "3.2.0: RW update",
+    parse_geoadd,
+)
+def geoadd(keys: Keyspace, key: bytes, addition: Addition) -> Reply:
+    """Adds places to a sorted set. Returns how many are new."""
+    return zadd(keys, key, addition)
 
 
-def geopos(keys: Keyspace, argv: Argv) -> Reply:
-    members = find(keys, argv[1])
-    places = [_place(members, name) for name in argv[2:]]
+@commands.read("GEOPOS key [member ...]", "3.2.0")
+def geopos(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Returns the longitude and latitude of places."""
+    members = find(keys, key)
+    places = [_place(members, name) for name in names]
     return [NULL_ARRAY if place is None else _place_as_reply(place) for place in places]
 
 
-def geohash_(keys: Keyspace, argv: Argv) -> Reply:
-    members = find(keys, argv[1])
-    places = [_place(members, name) for name in argv[2:]]
+@commands.read("GEOHASH key [member ...]", "3.2.0")
+def geohash_(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Returns places as geohashes."""
+    members = find(keys, key)
+    places = [_place(members, name) for name in names]
     return [None if place is None else geohash.as_text(place).encode() for place in places]
 
 
@@ -242,9 +261,11 @@ def parse_geodist(argv: Argv) -> float:
     return _parse_unit(argv[4]) if len(argv) == 5 else 1.0
 
 
-def geodist(keys: Keyspace, argv: Argv) -> Reply:
-    unit_m, members = parse_geodist(argv), find(keys, argv[1])
-    one, other = (_place(members, name) for name in argv[2:4])
+@commands.read("GEODIST key member member [M|KM|FT|MI]", "3.2.0", parse_geodist)
+def geodist(keys: Keyspace, key: bytes, names: Argv, unit_m: float) -> Reply:
+    """Returns the distance between two places."""
+    members = find(keys, key)
+    one, other = (_place(members, name) for name in names[:2])
     if one is None or other is None:
         return None
     return _distance_as_reply(geohash.distance(one, other), unit_m)
@@ -305,13 +326,62 @@ def _find_places(blocks: Blocks, members: SortedSet, search: Search) -> list[_Fo
     return found[: search.limit]
 
 
-def _search(keys: Keyspace, members: SortedSet, search: Search, event: bytes) -> Reply:
+@commands.read(
+    "GEOSEARCH key <FROMMEMBER member|FROMLONLAT longitude latitude> <BYRADIUS radius|BYBOX width "
+    "height> M|KM|FT|MI [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
+    "6.2.0",
+    parse_geosearch,
+)
+@commands.write(
+    "GEOSEARCHSTORE destination source <FROMMEMBER member|FROMLONLAT longitude latitude> "
+    "<BYRADIUS radius|BYBOX width height> M|KM|FT|MI [ASC|DESC] [COUNT count [ANY]] [STOREDIST]",
+    "6.2.0: OW update, RO access",
+    parse_geosearch,
+)
+@commands.write(
+    "GEORADIUS key longitude latitude radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT "
+    "count [ANY]] [ASC|DESC] [STORE key|STOREDIST key]",
+    "3.2.0: RO access, OW update",
+    parse_georadius,
+    more_keys=_stored,
+    only_reads=_only_reads,
+)
+@commands.read(
+    "GEORADIUS_RO key longitude latitude radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] "
+    "[COUNT count [ANY]] [ASC|DESC]",
+    "3.2.10",
+    parse_georadius,
+)
+@commands.write(
+    "GEORADIUSBYMEMBER key member radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT "
+    "count [ANY]] [ASC|DESC] [STORE key|STOREDIST key]",
+    "3.2.0: RO access, OW update",
+    parse_georadius,
+    more_keys=_stored,
+    only_reads=_only_reads,
+)
+@commands.read(
+    "GEORADIUSBYMEMBER_RO key member radius M|KM|FT|MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT "
+    "count [ANY]] [ASC|DESC]",
+    "3.2.10",
+    parse_georadius,
+)
+def geosearch(keys: Keyspace, search: Search) -> Reply:
+    """Returns the places within a circle or a box.
+
+    GEOSEARCHSTORE: Stores the result of GEOSEARCH in a key. Returns its size.
+    GEORADIUS: Returns or stores the places within a circle.
+    GEORADIUS_RO: Like GEORADIUS, but can only read.
+    GEORADIUSBYMEMBER: Returns or stores the places within a circle around another place.
+    GEORADIUSBYMEMBER_RO: Like GEORADIUSBYMEMBER, but can only read.
+    """
+    members = find(keys, search.source)
     found = _find_places(keys.blocks, members, search) if len(members) else []
     unit_m, fields = search.unit_m, search.fields
     if search.target is not None:
         by_distance = search.stores_distances
         pairs = [(f.member, f.distance_m / unit_m if by_distance else f.score) for f in found]
-        return store(keys, (event, search.target), pairs)
+        return store(keys, search.target, search.event, pairs)
     if not fields:
         return [each.member for each in found]
     replies: list[Reply] = []
@@ -320,21 +390,3 @@ def _search(keys: Keyspace, members: SortedSet, search: Search, event: bytes) ->
         shown = [value for field, value in zip(_FIELDS, values, strict=True) if field in fields]
         replies.append([member, *shown])
     return replies
-
-
-def geosearch(keys: Keyspace, argv: Argv) -> Reply:
-    """GEOSEARCH and GEOSEARCHSTORE."""
-    search = parse_geosearch(argv)
-    return _search(keys, find(keys, search.source), search, b"geosearchstore")
-
-
-def georadius(keys: Keyspace, argv: Argv) -> Reply:
-    """GEORADIUS and GEORADIUS_RO."""
-    search = parse_georadius(argv)
-    return _search(keys, find(keys, search.source), search, b"georadiusstore")
-
-
-def georadiusbymember(keys: Keyspace, argv: Argv) -> Reply:
-    """GEORADIUSBYMEMBER and GEORADIUSBYMEMBER_RO."""
-    search = parse_georadiusbymember(argv)
-    return _search(keys, find(keys, search.source), search, b"georadiusstore")

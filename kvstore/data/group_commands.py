@@ -1,7 +1,4 @@
-"""The commands on the consumer groups of streams.
-
-The rules for these functions are those of ``kvstore/data/strings.py``.
-"""
+"""The commands on the consumer groups of streams."""
 
 from __future__ import annotations
 
@@ -18,6 +15,7 @@ from kvstore.data.consumer_groups import (
     create_group,
     find_group,
 )
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.stream_entries import Entry
 from kvstore.data.stream_ids import (
@@ -28,7 +26,7 @@ from kvstore.data.stream_ids import (
     parse_range,
     parse_start,
 )
-from kvstore.data.streams import ReadOptions, Stream, as_reply, parse_xread
+from kvstore.data.streams import ReadOptions, Stream, as_reply, block_ms, parse_xread, streams_of
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     INT64_MAX,
@@ -39,6 +37,8 @@ from kvstore.protocol.arguments import (
     wrong_subcommand,
 )
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply, SimpleString
+
+commands: Final = Commands("stream", level=6)
 
 
 class NoGroupError(BadRequestError):
@@ -137,8 +137,14 @@ def parse_xgroup(argv: Argv) -> XgroupOptions:
     return options
 
 
-def xgroup(keys: Keyspace, argv: Argv) -> Reply:
-    options = parse_xgroup(argv)
+@commands.write(
+    "XGROUP subcommand [key [argument ...]]",
+    "5.0.0: RW update",
+    parse_xgroup,
+    subcommands="CREATE CREATECONSUMER DELCONSUMER DESTROY HELP SETID",
+)
+def xgroup(keys: Keyspace, argv: Argv, options: XgroupOptions) -> Reply:
+    """Manages the consumer groups of a stream: CREATE, SETID, DESTROY, CREATECONSUMER or DELCONSUMER."""
     if options.subcommand == b"HELP":
         return [*map(SimpleString, _XGROUP_HELP)]
     stream = Stream(keys, argv[2])
@@ -229,9 +235,19 @@ def _parse_after(text: bytes) -> int:
     return ID_MAX if text == b">" else parse_id(text)
 
 
-def xreadgroup(keys: Keyspace, argv: Argv) -> Reply:
-    """It does not wait, as within MULTI."""
-    options = parse_xreadgroup(argv)
+@commands.write(
+    "XREADGROUP GROUP group consumer [COUNT count] [BLOCK timeout-ms] [NOACK] STREAMS key [key "
+    "...] id [id ...]",
+    "5.0.0 frees: RO access",
+    parse_xreadgroup,
+    more_keys=streams_of,
+    wait_ms=block_ms,
+)
+def xreadgroup(keys: Keyspace, options: ReadOptions) -> Reply:
+    """Returns entries for a consumer of a group. The id > asks for new ones.
+
+    It does not wait, as within MULTI.
+    """
     assert options.group is not None
     where = " in XREADGROUP with GROUP option"
     opened = {key: _open(keys, key, options.group, where) for key, _ in options.streams}
@@ -286,16 +302,20 @@ def parse_xack(argv: Argv) -> list[int]:
     return [*map(parse_id, argv[3:])]
 
 
-def xack(keys: Keyspace, argv: Argv) -> Reply:
-    numbers, stream = parse_xack(argv), Stream(keys, argv[1])
-    group = find_group(stream, argv[2])
-    count = group.acknowledge(numbers) if group else 0
+@commands.write("XACK key group id [id ...]", "5.0.0 fast frees numbers: RW update", parse_xack)
+def xack(keys: Keyspace, key: bytes, group: bytes, numbers: list[int]) -> Reply:
+    """Marks entries as processed by a group. Returns how many."""
+    stream = Stream(keys, key)
+    found = find_group(stream, group)
+    count = found.acknowledge(numbers) if found else 0
     if count:
         stream.save("")
     return count
 
 
+@commands.read("XPENDING key group [[IDLE idle-ms] start end count [consumer]]", "5.0.0")
 def xpending(keys: Keyspace, argv: Argv) -> Reply:
+    """Shows the entries that were delivered to a group's consumers, and not acknowledged yet."""
     if len(argv) == 3:
         return _summary(_open(keys, argv[1], argv[2])[1])
     if not 6 <= len(argv) <= 9:
@@ -414,17 +434,26 @@ def _parse_claim_option(argv: Argv, at: int, options: ClaimOptions) -> int:
     return 2
 
 
-def xclaim(keys: Keyspace, argv: Argv) -> Reply:
-    numbers, options = parse_xclaim(argv)
-    stream, group = _open(keys, argv[1], argv[2])
-    claim = _Claim(stream, group, options)
+@commands.write(
+    "XCLAIM key group consumer idle-ms id [id ...] [IDLE idle-ms] [TIME unix-milliseconds] "
+    "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]",
+    "5.0.0 fast frees: RW update",
+    parse_xclaim,
+)
+def xclaim(
+    keys: Keyspace, key: bytes, group: bytes, consumer: bytes, asked: tuple[list[int], ClaimOptions]
+) -> Reply:
+    """Assigns pending entries to another consumer."""
+    numbers, options = asked
+    stream, found = _open(keys, key, group)
+    claim = _Claim(stream, found, options)
     for number in numbers:
-        claim.add(number, group.find(number))
-    if options.last_id > group.last_id:
-        group.last_id = options.last_id
-        group.save()
+        claim.add(number, found.find(number))
+    if options.last_id > found.last_id:
+        found.last_id = options.last_id
+        found.save()
         claim.is_change = True
-    return claim.take(argv[3])
+    return claim.take(consumer)
 
 
 class _Claim:
@@ -502,14 +531,22 @@ def parse_xautoclaim(argv: Argv) -> tuple[int, int, ClaimOptions]:
     return start, count, options
 
 
-def xautoclaim(keys: Keyspace, argv: Argv) -> Reply:
-    start, count, options = parse_xautoclaim(argv)
-    stream, group = _open(keys, argv[1], argv[2])
-    claim = _Claim(stream, group, options)
-    pending = group.pending(start)
+@commands.write(
+    "XAUTOCLAIM key group consumer idle-ms start [COUNT count] [JUSTID]",
+    "6.2.0 fast frees: RW delete",
+    parse_xautoclaim,
+)
+def xautoclaim(
+    keys: Keyspace, key: bytes, group: bytes, consumer: bytes, asked: tuple[int, int, ClaimOptions]
+) -> Reply:
+    """Assigns entries that have been pending for long to another consumer."""
+    start, count, options = asked
+    stream, found = _open(keys, key, group)
+    claim = _Claim(stream, found, options)
+    pending = found.pending(start)
     for each in islice(pending, count * _LOOKED_AT):
         claim.add(each.id, each)
         if len(claim) == count:
             break
     rest = next(pending, None)
-    return [format_id(rest.id if rest else 0), claim.take(argv[3]), [*map(format_id, claim.gone)]]
+    return [format_id(rest.id if rest else 0), claim.take(consumer), [*map(format_id, claim.gone)]]

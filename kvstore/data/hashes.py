@@ -1,7 +1,4 @@
-"""The commands on hashes.
-
-The rules for these functions are those of ``kvstore/data/strings.py``.
-"""
+"""The commands on hashes."""
 
 from __future__ import annotations
 
@@ -11,11 +8,12 @@ from typing import Final, NamedTuple
 
 from kvstore.data.block_map import BlockMap
 from kvstore.data.chance import ranks_to_read
+from kvstore.data.declare import Commands
 from kvstore.data.expiring_fields import ExpiringFields
 from kvstore.data.keys import ExpireOptions
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.moment import Deadline
-from kvstore.data.scans import parse_scan_options, scan_names
+from kvstore.data.scans import check_cursor, parse_scan_options, scan_names
 from kvstore.data.strings import add_decimals
 from kvstore.data.value_types import HASH
 from kvstore.errors import BadRequestError
@@ -37,6 +35,8 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import OK, Argv, Pairs, Reply
 
+commands: Final = Commands("hash", level=6)
+
 Fields = BlockMap | ExpiringFields
 
 
@@ -47,7 +47,7 @@ def find_fields(keys: Keyspace, key: bytes) -> Fields:
 
 def _opened(keys: Keyspace, parts: Sequence[bytes]) -> Fields:
     if len(parts) == 1:
-        return BlockMap(keys.blocks, *parts)
+        return BlockMap(keys.blocks, parts[0])
     return ExpiringFields(keys.blocks, keys.moment, *parts)
 
 
@@ -59,39 +59,55 @@ def _save(keys: Keyspace, key: bytes, fields: Fields, event: str) -> None:
 # ---- Reading -----------------------------------------------------------------------------------
 
 
-def hget(keys: Keyspace, argv: Argv) -> Reply:
-    return find_fields(keys, argv[1]).get(argv[2])
+@commands.read("HGET key field", "2.0.0 fast")
+def hget(keys: Keyspace, key: bytes, field: bytes) -> Reply:
+    """Returns the value of a field, or null."""
+    return find_fields(keys, key).get(field)
 
 
-def hmget(keys: Keyspace, argv: Argv) -> Reply:
-    return [*map(find_fields(keys, argv[1]).get, argv[2:])]
+@commands.read("HMGET key field [field ...]", "2.0.0 fast")
+def hmget(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Returns the values of several fields."""
+    return [*map(find_fields(keys, key).get, names)]
 
 
-def hgetall(keys: Keyspace, argv: Argv) -> Reply:
-    groups = find_fields(keys, argv[1]).word_groups()
+@commands.read("HGETALL key", "2.0.0 brief")
+def hgetall(keys: Keyspace, key: bytes) -> Reply:
+    """Returns all fields of a hash with their values."""
+    groups = find_fields(keys, key).word_groups()
     return keys.blocks.reply(dict(zip(w[::2], w[1::2], strict=True)) for w in groups)
 
 
-def hkeys(keys: Keyspace, argv: Argv) -> Reply:
-    groups = find_fields(keys, argv[1]).word_groups()
+@commands.read("HKEYS key", "2.0.0 brief")
+def hkeys(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the names of all fields."""
+    groups = find_fields(keys, key).word_groups()
     return keys.blocks.reply(words[::2] for words in groups)
 
 
-def hvals(keys: Keyspace, argv: Argv) -> Reply:
-    groups = find_fields(keys, argv[1]).word_groups()
+@commands.read("HVALS key", "2.0.0 brief")
+def hvals(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the values of all fields."""
+    groups = find_fields(keys, key).word_groups()
     return keys.blocks.reply(words[1::2] for words in groups)
 
 
-def hlen(keys: Keyspace, argv: Argv) -> Reply:
-    return len(find_fields(keys, argv[1]))
+@commands.read("HLEN key", "2.0.0 fast: RO")
+def hlen(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the number of fields."""
+    return len(find_fields(keys, key))
 
 
-def hexists(keys: Keyspace, argv: Argv) -> Reply:
-    return int(argv[2] in find_fields(keys, argv[1]))
+@commands.read("HEXISTS key field", "2.0.0 fast: RO")
+def hexists(keys: Keyspace, key: bytes, field: bytes) -> Reply:
+    """Returns 1 if a field exists, else 0."""
+    return int(field in find_fields(keys, key))
 
 
-def hstrlen(keys: Keyspace, argv: Argv) -> Reply:
-    return len(find_fields(keys, argv[1]).get(argv[2]) or b"")
+@commands.read("HSTRLEN key field", "3.2.0 fast: RO")
+def hstrlen(keys: Keyspace, key: bytes, field: bytes) -> Reply:
+    """Returns the length of a field's value in bytes."""
+    return len(find_fields(keys, key).get(field) or b"")
 
 
 def parse_hrandfield(argv: Argv) -> tuple[int | None, bool]:
@@ -99,8 +115,10 @@ def parse_hrandfield(argv: Argv) -> tuple[int | None, bool]:
     return parse_draw(argv, b"WITHVALUES")
 
 
-def hrandfield(keys: Keyspace, argv: Argv) -> Reply:
-    (count, with_values), fields = parse_hrandfield(argv), find_fields(keys, argv[1])
+@commands.read("HRANDFIELD key [count [WITHVALUES]]", "6.2.0", parse_hrandfield)
+def hrandfield(keys: Keyspace, key: bytes, asked: tuple[int | None, bool]) -> Reply:
+    """Returns one random field, or several. With a negative count, fields can repeat."""
+    (count, with_values), fields = asked, find_fields(keys, key)
     ranks = ranks_to_read(keys, len(fields), count)
     pairs = fields.draw(ranks)
     if with_values:
@@ -109,8 +127,14 @@ def hrandfield(keys: Keyspace, argv: Argv) -> Reply:
     return names if count is not None else names[0] if names else None
 
 
+@commands.read(
+    "HSCAN key cursor [MATCH pattern|COUNT count|NOVALUES ...]", "2.8.0", check=check_cursor
+)
 def hscan(keys: Keyspace, argv: Argv) -> Reply:
-    """Each field that is there from the first call of a scan to the last is in one of the replies."""
+    """Returns the next cursor, and some fields with their values.
+
+    Each field that is there from the first call of a scan to the last is in one of the replies.
+    """
     cursor, pairs = scan_names(find_fields(keys, argv[1]), argv)
     if pairs and parse_scan_options(argv, 3).no_values:
         return [cursor, [name for name, _ in pairs]]
@@ -120,38 +144,50 @@ def hscan(keys: Keyspace, argv: Argv) -> Reply:
 # ---- Writing -----------------------------------------------------------------------------------
 
 
-def check_hset(argv: Argv) -> None:
-    """Raises BadRequestError for a field without a value."""
+def pairs_of(argv: Argv) -> Argv:
+    """Fields and values in turns. Raises BadRequestError for a field without a value."""
     if len(argv) % 2:
         raise wrong_arity(argv[0].decode())
+    return argv[2:]
 
 
-def hset(keys: Keyspace, argv: Argv) -> Reply:
-    """HSET and HMSET."""
-    check_hset(argv)
-    fields = find_fields(keys, argv[1])
-    if len(argv) == 4:  # as most often: one field
-        count = int(fields.put(argv[2], argv[3]))
+@commands.write("HSET key field value [field value ...]", "2.0.0 fast plain: RW update", pairs_of)
+def hset(keys: Keyspace, key: bytes, words: Argv) -> int:
+    """Sets fields of a hash. Returns how many are new."""
+    fields = find_fields(keys, key)
+    if len(words) == 2:  # as most often: one field
+        count = int(fields.put(words[0], words[1]))
     else:
-        count = fields.put_all(zip(argv[2::2], argv[3::2], strict=True))
-    _save(keys, argv[1], fields, "hset")
-    return count if argv[0].upper() == b"HSET" else OK
+        count = fields.put_all(zip(words[::2], words[1::2], strict=True))
+    _save(keys, key, fields, "hset")
+    return count
 
 
-def hsetnx(keys: Keyspace, argv: Argv) -> Reply:
-    fields = find_fields(keys, argv[1])
-    if argv[2] in fields:
+@commands.write("HMSET key field value [field value ...]", "2.0.0 fast plain: RW update", pairs_of)
+def hmset(keys: Keyspace, key: bytes, words: Argv) -> Reply:
+    """The same as HSET, but returns OK."""
+    hset(keys, key, words)
+    return OK
+
+
+@commands.write("HSETNX key field value", "2.0.0 fast: RW insert")
+def hsetnx(keys: Keyspace, key: bytes, field: bytes, value: bytes) -> Reply:
+    """Sets a field if it does not exist. Returns 1 or 0."""
+    fields = find_fields(keys, key)
+    if field in fields:
         return 0
-    fields.put(argv[2], argv[3])
-    _save(keys, argv[1], fields, "hset")
+    fields.put(field, value)
+    _save(keys, key, fields, "hset")
     return 1
 
 
-def hdel(keys: Keyspace, argv: Argv) -> Reply:
-    fields = find_fields(keys, argv[1])
-    count = fields.remove_all(argv[2:])
+@commands.write("HDEL key field [field ...]", "2.0.0 fast frees: RW delete")
+def hdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Deletes fields. Returns how many existed."""
+    fields = find_fields(keys, key)
+    count = fields.remove_all(names)
     if count:
-        _save(keys, argv[1], fields, "hdel")
+        _save(keys, key, fields, "hdel")
     return count
 
 
@@ -173,16 +209,18 @@ def parse_hincrby(argv: Argv) -> int:
     return parse_int(argv[3])
 
 
-def hincrby(keys: Keyspace, argv: Argv) -> Reply:
-    amount, fields = parse_hincrby(argv), find_fields(keys, argv[1])
-    number = canonical_int(_number(fields, argv[2]))
+@commands.write("HINCRBY key field increment", "2.0.0 fast numbers", parse_hincrby)
+def hincrby(keys: Keyspace, key: bytes, field: bytes, amount: int) -> Reply:
+    """Adds to an integer in a field. Returns the result."""
+    fields = find_fields(keys, key)
+    number = canonical_int(_number(fields, field))
     if number is None:
         raise BadRequestError("hash value is not an integer")
     number += amount
     if not INT64_MIN <= number <= INT64_MAX:
         raise BadRequestError("increment or decrement would overflow")
-    _replace_value(fields, argv[2], b"%d" % number)
-    _save(keys, argv[1], fields, "hincrby")
+    _replace_value(fields, field, b"%d" % number)
+    _save(keys, key, fields, "hincrby")
     return number
 
 
@@ -193,9 +231,11 @@ def parse_hincrbyfloat(argv: Argv) -> Decimal:
     return parse_decimal(argv[3])
 
 
-def hincrbyfloat(keys: Keyspace, argv: Argv) -> Reply:
-    amount, fields = parse_hincrbyfloat(argv), find_fields(keys, argv[1])
-    old_value = _number(fields, argv[2])
+@commands.write("HINCRBYFLOAT key field increment", "2.6.0 fast", parse_hincrbyfloat)
+def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> Reply:
+    """Adds to a number in a field, which can have a fraction. Returns the result."""
+    fields = find_fields(keys, key)
+    old_value = _number(fields, field)
     if is_infinite(old_value):
         raise infinite_result()
     try:
@@ -203,8 +243,8 @@ def hincrbyfloat(keys: Keyspace, argv: Argv) -> Reply:
     except BadRequestError:
         raise BadRequestError("hash value is not a float") from None
     value = add_decimals(number, amount)
-    _replace_value(fields, argv[2], value)
-    _save(keys, argv[1], fields, "hincrbyfloat")
+    _replace_value(fields, field, value)
+    _save(keys, key, fields, "hincrbyfloat")
     return value
 
 
@@ -262,11 +302,19 @@ def _parse_field_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
     return expiry
 
 
-def parse_hexpire(argv: Argv) -> tuple[ExpireOptions, Argv]:
-    """The options of HEXPIRE, HPEXPIRE, HEXPIREAT or HPEXPIREAT, and the fields.
+class ExpireFieldsOptions(NamedTuple):
+    """The arguments of HEXPIRE and its kin."""
 
-    Raises BadRequestError.
-    """
+    options: ExpireOptions
+    names: Argv
+
+    @property
+    def expiry(self) -> Expiry:
+        return self.options.expiry
+
+
+def parse_hexpire(argv: Argv) -> ExpireFieldsOptions:
+    """Raises BadRequestError."""
     name = argv[0].upper()
     expiry = _parse_field_expiry(argv[2], name, name)
     options, names = _split_fields(argv[3:])
@@ -277,13 +325,38 @@ def parse_hexpire(argv: Argv) -> tuple[ExpireOptions, Argv]:
     if len(flags) > 1:
         raise BadRequestError("Multiple condition flags specified")
     conditions = [flag in flags for flag in (b"NX", b"XX", b"GT", b"LT")]
-    return ExpireOptions(expiry, *conditions), names
+    return ExpireFieldsOptions(ExpireOptions(expiry, *conditions), names)
 
 
-def hexpire(keys: Keyspace, argv: Argv) -> Reply:
-    """HEXPIRE, HPEXPIRE, HEXPIREAT and HPEXPIREAT."""
-    options, names = parse_hexpire(argv)
-    fields = _expiring_fields(keys, argv[1])
+@commands.write(
+    "HEXPIRE key seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_hexpire,
+)
+@commands.write(
+    "HPEXPIRE key milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_hexpire,
+)
+@commands.write(
+    "HEXPIREAT key unix-seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_hexpire,
+)
+@commands.write(
+    "HPEXPIREAT key unix-milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_hexpire,
+)
+def hexpire(keys: Keyspace, key: bytes, asked: ExpireFieldsOptions) -> Reply:
+    """Sets how long fields live. Returns for each 1, 0 if not changed, 2 if deleted, -2 if missing.
+
+    HPEXPIRE: Like HEXPIRE, in milliseconds.
+    HEXPIREAT: Sets the Unix time when fields expire. Returns the same as HEXPIRE.
+    HPEXPIREAT: Like HEXPIREAT, in milliseconds.
+    """
+    options, names = asked
+    fields = _expiring_fields(keys, key)
     deadline, replies = keys.deadline_after(options.expiry), []
     for name in names:
         if name not in fields:
@@ -293,7 +366,7 @@ def hexpire(keys: Keyspace, argv: Argv) -> Reply:
         else:
             replies.append(_NOT_MET)
     if max(replies) > _NOT_MET:
-        _save(keys, argv[1], fields, "hexpire" if _DONE in replies else "hdel")
+        _save(keys, key, fields, "hexpire" if _DONE in replies else "hdel")
     return replies
 
 
@@ -311,11 +384,15 @@ def _expire(keys: Keyspace, fields: ExpiringFields, name: bytes, deadline: Deadl
     return _DONE
 
 
-def hpersist(keys: Keyspace, argv: Argv) -> Reply:
-    names, fields = parse_names(argv), _expiring_fields(keys, argv[1])
+@commands.write(
+    "HPERSIST key FIELDS numfields field [field ...]", "7.4.0 fast frees: RW update", parse_names
+)
+def hpersist(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Removes the expiry of fields. Returns for each 1, -1 if it has none, -2 if missing."""
+    fields = _expiring_fields(keys, key)
     replies = [_persist(fields, name) for name in names]
     if _DONE in replies:
-        _save(keys, argv[1], fields, "hpersist")
+        _save(keys, key, fields, "hpersist")
     return replies
 
 
@@ -328,9 +405,18 @@ def _persist(fields: ExpiringFields, name: bytes) -> int:
     return _DONE
 
 
-def httl(keys: Keyspace, argv: Argv) -> Reply:
-    """HTTL, HPTTL, HEXPIRETIME and HPEXPIRETIME."""
-    names, fields = parse_names(argv), _expiring_fields(keys, argv[1])
+@commands.read("HTTL key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+@commands.read("HPTTL key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+@commands.read("HEXPIRETIME key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+@commands.read("HPEXPIRETIME key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+def httl(keys: Keyspace, key: bytes, argv: Argv, names: Argv) -> Reply:
+    """Returns the seconds until fields expire; -1 if never, -2 if missing.
+
+    HPTTL: Like HTTL, in milliseconds.
+    HEXPIRETIME: Returns the Unix time when fields expire; -1 if never, -2 if missing.
+    HPEXPIRETIME: Like HEXPIRETIME, in milliseconds.
+    """
+    fields = _expiring_fields(keys, key)
     word, moment = argv[0].upper(), keys.moment
     from_ms = moment.now_ms if word.endswith(b"TTL") else -moment.clock_offset_ms
     unit_ms = 1 if word.startswith(b"HP") else 1000
@@ -346,14 +432,20 @@ def httl(keys: Keyspace, argv: Argv) -> Reply:
     return replies
 
 
-def hgetdel(keys: Keyspace, argv: Argv) -> Reply:
-    names, fields = parse_names(argv), find_fields(keys, argv[1])
+@commands.write(
+    "HGETDEL key FIELDS numfields field [field ...]",
+    "8.0.0 fast frees: RW access delete",
+    parse_names,
+)
+def hgetdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Deletes fields. Returns their values."""
+    fields = find_fields(keys, key)
     values: list[Reply] = []
     for name in names:
         values.append(fields.get(name))
         fields.remove(name)
     if values.count(None) < len(values):
-        _save(keys, argv[1], fields, "hdel")
+        _save(keys, key, fields, "hdel")
     return values
 
 
@@ -386,16 +478,30 @@ def _parse_field_options(
     return found, expiry
 
 
-def parse_hgetex(argv: Argv) -> tuple[bool, Expiry | None, Argv]:
-    """Whether the fields stop to expire, when they expire, and their names; raises BadRequestError."""
+class GetFieldsOptions(NamedTuple):
+    """The arguments of HGETEX."""
+
+    persists: bool
+    expiry: Expiry | None
+    names: Argv
+
+
+def parse_hgetex(argv: Argv) -> GetFieldsOptions:
+    """Raises BadRequestError."""
     options, names = _split_fields(argv[2:])
     flags, expiry = _parse_field_options(options, b"HGETEX", frozenset(), b"PERSIST")
-    return b"PERSIST" in flags, expiry, names
+    return GetFieldsOptions(b"PERSIST" in flags, expiry, names)
 
 
-def hgetex(keys: Keyspace, argv: Argv) -> Reply:
-    persists, expiry, names = parse_hgetex(argv)
-    fields = _expiring_fields(keys, argv[1])
+@commands.write(
+    "HGETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST] FIELDS numfields field [field ...]",
+    "8.0.0 fast frees: RW access update",
+    parse_hgetex,
+)
+def hgetex(keys: Keyspace, key: bytes, asked: GetFieldsOptions) -> Reply:
+    """Returns the values of fields, and sets or removes their expiry."""
+    persists, expiry, names = asked
+    fields = _expiring_fields(keys, key)
     values: list[Reply] = []
     changes = set()
     for name in names:
@@ -405,9 +511,9 @@ def hgetex(keys: Keyspace, argv: Argv) -> Reply:
         elif expiry is not None and name in fields:
             changes.add(_expire(keys, fields, name, keys.deadline_after(expiry)))
     if _DELETED in changes:
-        _save(keys, argv[1], fields, "hdel")
+        _save(keys, key, fields, "hdel")
     elif _DONE in changes:
-        _save(keys, argv[1], fields, "hpersist" if persists else "hexpire")
+        _save(keys, key, fields, "hpersist" if persists else "hexpire")
     return values
 
 
@@ -432,9 +538,18 @@ def parse_hsetex(argv: Argv) -> SetFieldsOptions:
     return SetFieldsOptions(pairs, expiry, b"KEEPTTL" in flags, b"FNX" in flags, b"FXX" in flags)
 
 
-def hsetex(keys: Keyspace, argv: Argv) -> Reply:
-    """1, or 0 if the condition does not hold."""
-    options, fields = parse_hsetex(argv), _expiring_fields(keys, argv[1])
+@commands.write(
+    "HSETEX key [FNX|FXX] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL] FIELDS numfields field value [field "
+    "value ...]",
+    "8.0.0 fast: RW update",
+    parse_hsetex,
+)
+def hsetex(keys: Keyspace, key: bytes, options: SetFieldsOptions) -> Reply:
+    """Sets fields with an expiry, if none (FNX) or all (FXX) of them exist. Returns 1 or 0.
+
+    1, or 0 if the condition does not hold.
+    """
+    fields = _expiring_fields(keys, key)
     if (options.if_missing and any(name in fields for name, _ in options.pairs)) or (
         options.if_exist and not all(name in fields for name, _ in options.pairs)
     ):
@@ -442,7 +557,7 @@ def hsetex(keys: Keyspace, argv: Argv) -> Reply:
     deadline = None if options.expiry is None else keys.deadline_after(options.expiry)
     if deadline is not None and keys.moment.has_passed(deadline):
         if sum([fields.remove(name) for name, _ in options.pairs]):
-            _save(keys, argv[1], fields, "hdel")
+            _save(keys, key, fields, "hdel")
         return 1
     for name, value in options.pairs:
         if options.keep_ttl:
@@ -450,7 +565,7 @@ def hsetex(keys: Keyspace, argv: Argv) -> Reply:
         else:
             fields.put(name, value)
             fields.set_deadline(name, deadline)
-    _save(keys, argv[1], fields, "hset")
+    _save(keys, key, fields, "hset")
     if deadline is not None:
-        keys.tell("hexpire", argv[1])
+        keys.tell("hexpire", key)
     return 1

@@ -22,11 +22,14 @@ from functools import lru_cache
 from math import inf, sqrt
 from typing import Final
 
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.long_strings import LongString, find_string
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
+
+commands: Final = Commands("hyperloglog", level=6)
 
 # Its hash is computed in Python, on each node, while the store is held.
 ELEMENT_BYTES_MAX: Final = 64 * 1024
@@ -410,23 +413,29 @@ def check_pfadd(argv: Argv) -> None:
         raise TooLargeError(f"an element may have {ELEMENT_BYTES_MAX} bytes at most")
 
 
-def pfadd(keys: Keyspace, argv: Argv) -> Reply:
-    old = _value(keys, argv[1])
+@commands.write("PFADD key [element ...]", "2.8.9 fast: RW insert", check=check_pfadd)
+def pfadd(keys: Keyspace, key: bytes, elements: Argv) -> Reply:
+    """Adds elements to a HyperLogLog. Returns 1 if its estimate may have changed, else 0."""
+    old = _value(keys, key)
     counter = HyperLogLog(old)
-    if not counter.add(argv[2:]) and old is not None:
+    if not counter.add(elements) and old is not None:
         return 0
-    keys.put(argv[1], counter.value(), keys.deadline(argv[1]), "pfadd")
+    keys.put(key, counter.value(), keys.deadline(key), "pfadd")
     return 1
 
 
-def pfcount(keys: Keyspace, argv: Argv) -> Reply:
-    values = _values(keys, argv[1:])
-    if len(argv) == 2:
+@commands.read("PFCOUNT key [key ...]", "2.8.9: RW access")
+def pfcount(keys: Keyspace, names: Argv) -> Reply:
+    """Estimates how many different elements were added."""
+    values = _values(keys, names)
+    if len(names) == 1:
         return _count(*values) if values else 0
     return _estimate(_joined(values))
 
 
+@commands.write("PFMERGE destination [source ...]", "2.8.9: RW access insert, RO access")
 def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
+    """Merges HyperLogLogs."""
     values = _values(keys, argv[1:])
     own = _value(keys, argv[1])
     counter, registers = HyperLogLog(own), _joined(values)
@@ -441,8 +450,12 @@ def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
 # ---- For tests -----------------------------------------------------------------------------------
 
 
+@commands.write("PFDEBUG DECODE|ENCODING|GETREG|TODENSE key", "2.8.9 admin: RW access", level=7)
 def pfdebug(keys: Keyspace, argv: Argv) -> Reply:
-    """Shows what a HyperLogLog is made of. As in Redis, to read the registers makes it dense."""
+    """Shows the inside of a HyperLogLog.
+
+    Shows what a HyperLogLog is made of. As in Redis, to read the registers makes it dense.
+    """
     _, word, key = argv
     value = _value(keys, key)
     if value is None:

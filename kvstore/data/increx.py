@@ -1,13 +1,11 @@
-"""INCREX: adds to a number within bounds, and lets it expire.
-
-The rules for these functions are those of ``kvstore/data/strings.py``.
-"""
+"""INCREX: adds to a number within bounds, and lets it expire."""
 
 from __future__ import annotations
 
 from decimal import Decimal
 from typing import Final, NamedTuple
 
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.long_strings import find_string
 from kvstore.data.strings import EXACTLY, add_decimals, split_options
@@ -24,6 +22,8 @@ from kvstore.protocol.arguments import (
     syntax_error,
 )
 from kvstore.protocol.replies import Argv, Double, Reply
+
+commands: Final = Commands("string", level=6)
 
 _FLAGS: Final = frozenset((b"SATURATE", b"PERSIST", b"ENX"))
 _VALUED: Final = frozenset((b"BYINT", b"BYFLOAT", b"LBOUND", b"UBOUND", *EXPIRY_OPTIONS))
@@ -79,9 +79,17 @@ def _parse_bound(text: bytes, by_float: bool) -> Decimal:
     )
 
 
-def increx(keys: Keyspace, argv: Argv) -> Reply:
-    """The number that the key holds now, and what was added."""
-    key, options = argv[1], parse_increx(argv)
+@commands.write(
+    "INCREX key [BYINT increment|BYFLOAT increment] [LBOUND min] [UBOUND max] [SATURATE] "
+    "[PERSIST|EX s [ENX]|PX ms [ENX]|EXAT s [ENX]|PXAT ms [ENX]]",
+    "8.8.0 fast: RW access update",
+    parse_increx,
+)
+def increx(keys: Keyspace, key: bytes, options: IncrexOptions) -> Reply:
+    """Adds to a number unless it would leave its bounds. Returns the number, and how much was added.
+
+    The number that the key holds now, and what was added.
+    """
     old_value = find_string(keys, key)
     text = b"0" if old_value is None else old_value if isinstance(old_value, bytes) else b""
     number = _parse_number(text, options.by_float)

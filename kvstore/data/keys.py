@@ -1,7 +1,4 @@
-"""The commands on keys and their time to live.
-
-The rules for these functions are those of ``kvstore/data/strings.py``.
-"""
+"""The commands on keys and their time to live."""
 
 from __future__ import annotations
 
@@ -9,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from kvstore.data.declare import Commands
 from kvstore.data.encodings import encoding_of
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.scans import parse_cursor, parse_scan_options
@@ -26,17 +24,29 @@ from kvstore.protocol.arguments import (
 from kvstore.protocol.patterns import compile_glob
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 
+commands: Final = Commands("generic")
+internal: Final = Commands(
+    "generic"
+)  # no client may send these: they are for the log, and for WATCH
+
 # ---- Which keys there are ----------------------------------------------------------------------
 
 
-def exists(keys: Keyspace, argv: Argv) -> Reply:
-    """EXISTS and TOUCH."""
-    keys.report_expired(argv[1:])
-    return sum(keys.get(key) is not None for key in argv[1:])
+@commands.read("EXISTS key [key ...]", "1.0.0 fast: RO")
+@commands.read("TOUCH key [key ...]", "3.2.1 fast: RO")
+def exists(keys: Keyspace, names: Argv) -> Reply:
+    """Returns how many of the keys exist.
+
+    TOUCH: The same as EXISTS.
+    """
+    keys.report_expired(names)
+    return sum(keys.get(key) is not None for key in names)
 
 
-def type_(keys: Keyspace, argv: Argv) -> Reply:
-    value = keys.get(argv[1])
+@commands.read("TYPE key", "1.0.0 fast: RO")
+def type_(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the type of a value: string, hash, list, set, zset or stream; or none."""
+    value = keys.get(key)
     return SimpleString("none" if value is None else _type_name(value))
 
 
@@ -49,19 +59,27 @@ def check_keys(argv: Argv) -> None:
     compile_glob(argv[1])
 
 
-def keys_(keys: Keyspace, argv: Argv) -> Reply:
-    matches = compile_glob(argv[1])
+@commands.read("KEYS pattern", "1.0.0", check=check_keys, also="dangerous")
+def keys_(keys: Keyspace, pattern: bytes) -> Reply:
+    """Returns all keys that match a glob pattern."""
+    matches = compile_glob(pattern)
     found = [key for key in keys if matches(key)]
     keys.report_expired(found)
     return [key for key in found if keys.get(key) is not None]
 
 
-def dbsize(keys: Keyspace, argv: Argv) -> Reply:
+@commands.read("DBSIZE", "1.0.0 fast", group="server", also="keyspace")
+def dbsize(keys: Keyspace) -> Reply:
+    """Returns the number of keys in this database."""
     return len(keys)
 
 
+@commands.read("SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", "2.8.0 sorted")
 def scan(keys: Keyspace, argv: Argv) -> Reply:
-    """Each key that is there from the first call of a scan to the last is in one of the replies."""
+    """Returns the next cursor, and some keys. Begin with cursor 0, and repeat until it is 0 again.
+
+    Each key that is there from the first call of a scan to the last is in one of the replies.
+    """
     position, options = parse_cursor(argv[1]), parse_scan_options(argv, 2)
     matches = compile_glob(options.pattern)
     page, position = keys.order().page(position, options.count_min)
@@ -73,7 +91,9 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
     return [b"%d" % position, found]
 
 
-def randomkey(keys: Keyspace, argv: Argv) -> Reply:
+@commands.read("RANDOMKEY", "1.0.0 sorted")
+def randomkey(keys: Keyspace) -> Reply:
+    """Returns a random key, or null."""
     order = keys.order()
     chance = order.draw(keys.moment.now_ms)
     for position in (chance, 0):
@@ -110,7 +130,11 @@ _OBJECT_SUBCOMMANDS: Final = {
 }
 
 
+@commands.read(
+    "OBJECT subcommand [key]", "2.2.3: RO", subcommands="ENCODING FREQ HELP IDLETIME REFCOUNT"
+)
 def object_(keys: Keyspace, argv: Argv) -> Reply:
+    """Returns the ENCODING, FREQ, IDLETIME or REFCOUNT of a value."""
     subcommand = parse_subcommand(argv, _OBJECT_SUBCOMMANDS)
     if subcommand == b"HELP":
         return [*map(SimpleString, _OBJECT_HELP)]
@@ -129,7 +153,15 @@ def object_(keys: Keyspace, argv: Argv) -> Reply:
             return 1
 
 
+@commands.read(
+    "MEMORY subcommand [key [SAMPLES count]]",
+    "4.0.0: RO",
+    group="server",
+    subcommands="DOCTOR HELP MALLOC-STATS PURGE STATS USAGE",
+    node_subcommands="DOCTOR MALLOC-STATS PURGE STATS",
+)
 def memory(keys: Keyspace, argv: Argv) -> Reply:
+    """Shows how much memory is used: by a key and its value (USAGE), or by this node (STATS, DOCTOR)."""
     if parse_subcommand(argv, {b"USAGE": -3, b"HELP": 2}) == b"HELP":
         return [*map(SimpleString, _MEMORY_HELP)]
     samples = argv[3:]
@@ -158,14 +190,19 @@ _MEMORY_HELP: Final = (
 # ---- Moving and copying ------------------------------------------------------------------------
 
 
-def rename(keys: Keyspace, argv: Argv) -> Reply:
-    _rename(keys, argv[1], argv[2])
+@commands.write("RENAME key new-key", "1.0.0 frees: RW access delete, OW update", level=4)
+def rename(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
+    """Renames a key. Replaces the new name if it exists."""
+    _rename(keys, key, new_key)
     return OK
 
 
-def renamenx(keys: Keyspace, argv: Argv) -> Reply:
-    """0 if there is a key with the new name."""
-    key, new_key = argv[1], argv[2]
+@commands.write("RENAMENX key new-key", "1.0.0 fast frees: RW access delete, OW insert", level=4)
+def renamenx(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
+    """Renames a key if the new name does not exist. Returns 1 or 0.
+
+    0 if there is a key with the new name.
+    """
     if keys.get(key) is not None and keys.get(new_key) is not None:
         return 0
     _rename(keys, key, new_key)
@@ -203,10 +240,13 @@ def parse_copy(argv: Argv) -> CopyOptions:
     return options
 
 
-def copy(keys: Keyspace, argv: Argv) -> Reply:
-    options = parse_copy(argv)
+@commands.write(
+    "COPY key new-key [DB index] [REPLACE]", "6.2.0: RO access, OW update", parse_copy, level=4
+)
+def copy(keys: Keyspace, key: bytes, new_key: bytes, options: CopyOptions) -> Reply:
+    """Copies a key if the new one does not exist. Returns 1 or 0."""
     target = keys if options.database is None else _database(keys, options.database)
-    return _copy(keys, argv[1], target, argv[2], "copy_to", replace=options.replace)
+    return _copy(keys, key, target, new_key, "copy_to", replace=options.replace)
 
 
 def databases_of(argv: Argv) -> Sequence[int]:
@@ -231,8 +271,10 @@ def parse_move(argv: Argv) -> int:
     return parse_database(argv[2])
 
 
-def move(keys: Keyspace, argv: Argv) -> Reply:
-    key, target = argv[1], _database(keys, parse_move(argv))
+@commands.write("MOVE key index", "1.0.0 fast frees", parse_move, level=4)
+def move(keys: Keyspace, key: bytes, number: int) -> Reply:
+    """Moves a key to another database if it does not exist there. Returns 1 or 0."""
+    target = _database(keys, number)
     if not _copy(keys, key, target, key, "move_to"):
         return 0
     keys.delete(key, "move_from", keeps_blocks=True)
@@ -264,8 +306,17 @@ def parse_swapdb(argv: Argv) -> tuple[int, int]:
     return parse_database(argv[1]), parse_database(argv[2])
 
 
-def swapdb(keys: Keyspace, argv: Argv) -> Reply:
-    one, another = (_database(keys, number) for number in parse_swapdb(argv))
+@commands.write(
+    "SWAPDB index index",
+    "4.0.0 fast",
+    parse_swapdb,
+    group="server",
+    level=4,
+    also="dangerous keyspace",
+)
+def swapdb(keys: Keyspace, numbers: tuple[int, int]) -> Reply:
+    """Swaps two databases."""
+    one, another = (_database(keys, number) for number in numbers)
     if one is not another and (len(one) or len(another)):
         one.swap(another)
     return OK
@@ -274,11 +325,18 @@ def swapdb(keys: Keyspace, argv: Argv) -> Reply:
 # ---- Deleting ----------------------------------------------------------------------------------
 
 
-def delete(keys: Keyspace, argv: Argv) -> Reply:
-    """DEL, DELETE and UNLINK."""
-    keys.report_expired(argv[1:])
+@commands.write("DEL key [key ...]", "1.0.0 frees: RM delete")
+@commands.write("DELETE key [key ...]", "kv-0.1 frees: RM delete")
+@commands.write("UNLINK key [key ...]", "4.0.0 fast frees: RM delete")
+def delete(keys: Keyspace, names: Argv) -> Reply:
+    """Deletes keys. Returns how many existed.
+
+    DELETE: The same as DEL.
+    UNLINK: The same as DEL.
+    """
+    keys.report_expired(names)
     count = 0
-    for key in argv[1:]:
+    for key in names:
         if keys.get(key) is not None:
             keys.delete(key)
             count += 1
@@ -294,12 +352,13 @@ def parse_delex(argv: Argv) -> bytes | None:
     return argv[3]
 
 
-def delex(keys: Keyspace, argv: Argv) -> Reply:
-    expected = parse_delex(argv)
-    value = keys.get(argv[1])
+@commands.write("DELEX key [IFEQ value]", "8.4.0 fast frees: RW access delete", parse_delex)
+def delex(keys: Keyspace, key: bytes, expected: bytes | None) -> Reply:
+    """Deletes a key if it has this value. Returns 1 or 0."""
+    value = keys.get(key)
     if value is None or (expected is not None and expected != keys.whole(value)):
         return 0
-    keys.delete(argv[1])
+    keys.delete(key)
     return 1
 
 
@@ -309,17 +368,34 @@ def check_flush(argv: Argv) -> None:
         raise syntax_error()
 
 
-def flushall(keys: Keyspace, argv: Argv) -> Reply:
-    """Client sessions stay: a FLUSHALL that comes again must find that it was done."""
-    check_flush(argv)
+@commands.write(
+    "FLUSHALL [ASYNC|SYNC]",
+    "1.0.0 blind frees",
+    check_flush,
+    group="server",
+    also="dangerous keyspace",
+)
+def flushall(keys: Keyspace, _: None) -> Reply:
+    """Deletes every key of every database.
+
+    Client sessions stay: a FLUSHALL that comes again must find that it was done.
+    """
     for database in keys.databases:
         if len(database):
             database.clear()
     return OK
 
 
-def flushdb(keys: Keyspace, argv: Argv) -> Reply:
-    check_flush(argv)
+@commands.write(
+    "FLUSHDB [ASYNC|SYNC]",
+    "1.0.0 blind frees",
+    check_flush,
+    group="server",
+    level=4,
+    also="dangerous keyspace",
+)
+def flushdb(keys: Keyspace, _: None) -> Reply:
+    """Deletes every key of this database."""
     keys.clear()
     return OK
 
@@ -327,14 +403,15 @@ def flushdb(keys: Keyspace, argv: Argv) -> Reply:
 PURGED_FIELDS_MAX: Final = 2000  # by one PURGE, as no command may take long
 
 
-def purge(keys: Keyspace, argv: Argv) -> Reply:
-    """Delete the keys that still have the given deadline, if it has passed; returns how many.
+@internal.write("PURGE [key deadline ...]", "kv-0.1")
+def purge(keys: Keyspace, words: Argv) -> Reply:
+    """Deletes keys whose deadline is still the given one and has passed.
 
     So a PURGE does no harm if it comes late, or twice, or from a former primary. Of hashes it removes
     the fields that have expired: some of them, if they are many, and the next PURGE the rest.
     """
     count = fields = 0
-    for key, deadline in zip(argv[1::2], argv[2::2], strict=True):
+    for key, deadline in zip(words[::2], words[1::2], strict=True):
         if keys.deadline(key) == int(deadline) and not keys.is_alive(key):
             keys.delete(key, "expired")
             count += 1
@@ -343,13 +420,21 @@ def purge(keys: Keyspace, argv: Argv) -> Reply:
     return count
 
 
-def version(keys: Keyspace, argv: Argv) -> Reply:
-    """What WATCH remembers of a key; 0: there is none."""
-    return 0 if keys.get(argv[1]) is None else keys.version(argv[1])
+@internal.read("VERSION key", "kv-0.1")
+def version(keys: Keyspace, key: bytes) -> Reply:
+    """The version of a key, whatever it holds; 0: there is no such key.
+
+    What WATCH remembers of a key; 0: there is none.
+    """
+    return 0 if keys.get(key) is None else keys.version(key)
 
 
+@internal.write("EVICT key version", "kv-0.1", level=4)
 def evict(keys: Keyspace, argv: Argv) -> Reply:
-    """Delete a key to make room, unless it has changed since the primary chose it."""
+    """Deletes a key that still has this version, to make room.
+
+    Delete a key to make room, unless it has changed since the primary chose it.
+    """
     key = argv[1]
     if keys.get(key) is None or keys.version(key) != int(argv[2]):
         return 0
@@ -360,12 +445,16 @@ def evict(keys: Keyspace, argv: Argv) -> Reply:
 # ---- Time to live ------------------------------------------------------------------------------
 
 
-def pttl(keys: Keyspace, argv: Argv) -> Reply:
-    return _left_ms(keys, argv[1])
+@commands.read("PTTL key", "2.6.0 fast")
+def pttl(keys: Keyspace, key: bytes) -> Reply:
+    """Like TTL, in milliseconds."""
+    return _left_ms(keys, key)
 
 
-def ttl(keys: Keyspace, argv: Argv) -> Reply:
-    left_ms = _left_ms(keys, argv[1])
+@commands.read("TTL key", "1.0.0 fast")
+def ttl(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the seconds until a key expires; -1 if it never does, -2 if there is no such key."""
+    left_ms = _left_ms(keys, key)
     return left_ms if left_ms < 0 else (left_ms + 500) // 1000
 
 
@@ -377,12 +466,16 @@ def _left_ms(keys: Keyspace, key: bytes) -> int:
     return -1 if deadline_ms is None else deadline_ms - keys.moment.now_ms
 
 
-def pexpiretime(keys: Keyspace, argv: Argv) -> Reply:
-    return _deadline_unix_ms(keys, argv[1])
+@commands.read("PEXPIRETIME key", "7.0.0 fast")
+def pexpiretime(keys: Keyspace, key: bytes) -> Reply:
+    """Like EXPIRETIME, in milliseconds."""
+    return _deadline_unix_ms(keys, key)
 
 
-def expiretime(keys: Keyspace, argv: Argv) -> Reply:
-    unix_ms = _deadline_unix_ms(keys, argv[1])
+@commands.read("EXPIRETIME key", "7.0.0 fast")
+def expiretime(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the Unix time when a key expires; -1 if it never does, -2 if there is no such key."""
+    unix_ms = _deadline_unix_ms(keys, key)
     return unix_ms if unix_ms < 0 else (unix_ms + 500) // 1000
 
 
@@ -433,9 +526,23 @@ def parse_expire(argv: Argv) -> ExpireOptions:
     return ExpireOptions(expiry, b"NX" in flags, b"XX" in flags, b"GT" in flags, b"LT" in flags)
 
 
-def expire(keys: Keyspace, argv: Argv) -> Reply:
-    """EXPIRE, PEXPIRE, EXPIREAT and PEXPIREAT."""
-    key, options = argv[1], parse_expire(argv)
+@commands.write("EXPIRE key seconds [NX|XX|GT|LT]", "1.0.0 fast frees: RW update", parse_expire)
+@commands.write(
+    "PEXPIRE key milliseconds [NX|XX|GT|LT]", "2.6.0 fast frees: RW update", parse_expire
+)
+@commands.write(
+    "EXPIREAT key unix-seconds [NX|XX|GT|LT]", "1.2.0 fast frees: RW update", parse_expire
+)
+@commands.write(
+    "PEXPIREAT key unix-milliseconds [NX|XX|GT|LT]", "2.6.0 fast frees: RW update", parse_expire
+)
+def expire(keys: Keyspace, key: bytes, options: ExpireOptions) -> Reply:
+    """Sets how long a key lives. Returns 1, or 0 if nothing was changed.
+
+    PEXPIRE: Like EXPIRE, in milliseconds.
+    EXPIREAT: Sets the Unix time when a key expires. Returns 1, or 0 if nothing was changed.
+    PEXPIREAT: Like EXPIREAT, in milliseconds.
+    """
     value = keys.get(key)
     if value is None:
         return 0
@@ -446,9 +553,11 @@ def expire(keys: Keyspace, argv: Argv) -> Reply:
     return 1
 
 
-def persist(keys: Keyspace, argv: Argv) -> Reply:
-    value = keys.get(argv[1])
-    if value is None or keys.deadline(argv[1]) is None:
+@commands.write("PERSIST key", "2.2.0 fast frees: RW update")
+def persist(keys: Keyspace, key: bytes) -> Reply:
+    """Removes a key's expiry. Returns 1, or 0 if it has none."""
+    value = keys.get(key)
+    if value is None or keys.deadline(key) is None:
         return 0
-    keys.put(argv[1], value, event="persist")
+    keys.put(key, value, event="persist")
     return 1

@@ -40,7 +40,7 @@ from types import NoneType
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.blocks import Blocks, is_collection
+from kvstore.data.blocks import ELEMENT, Blocks, is_collection
 from kvstore.data.changes import Changes, KeyRow, Table, TableFlush
 from kvstore.data.databases import SYSTEM_ROWS, Databases, rows_number
 from kvstore.data.expiring_fields import ExpiringFields, next_deadlines
@@ -244,16 +244,17 @@ class Keyspace:
         same object. Raises WrongTypeError.
         """
         value, opened = self.get(key), self.blocks.opened
-        is_plain = type(value) is str and value[0] == kind.letter
-        if opened and is_plain and value in opened:
+        if type(value) is not str or value[0] != kind.letter:
+            return make(self, self.parts(key, kind))
+        if opened and value in opened:
             found: _Collection = opened[value]
             return found
-        parts = self.parts(key, kind)
+        parts = unpack(value)
         made = make(self, parts)
-        if opened is not None and is_plain and all(map(is_collection, parts)):
+        if opened is not None and parts[0][:1] != ELEMENT and all(map(is_collection, parts)):
             if len(opened) == _OPENED_MAX:
                 opened.clear()
-            opened[str(value)] = made
+            opened[value] = made
         return made
 
     def version(self, key: bytes) -> int:
@@ -451,12 +452,14 @@ class Keyspace:
             if old is not None:
                 self.tell(event, key)
                 self.delete(key, keeps_blocks=True)
-        elif type(old) is not str or old[0] != kind.letter or unpack(old) != parts:
-            self.put(
-                *(key, pack(kind, parts), self.deadline(key), event),
-                keeps_blocks=True,
-                keeps_version=keeps_version,
-            )
+        elif (
+            type(old) is not str
+            or len(old) <= len(parts[0])  # it has grown, as most often
+            or old[0] != kind.letter
+            or unpack(old) != parts
+        ):
+            value, deadline = pack(kind, parts), self._deadlines.get(key)
+            self.put(key, value, deadline, event, keeps_blocks=True, keeps_version=keeps_version)
         elif keeps_version:
             self.changes.touch_blocks(key)
             self.moment.revision = self.moment.next_revision

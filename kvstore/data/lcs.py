@@ -10,12 +10,15 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.long_strings import find_string
 from kvstore.data.value_types import WrongTypeError
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import parse_int, syntax_error
 from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("string")
 
 # The product of both lengths, as in Redis. At most, the rows take 16 MiB for a moment.
 CELLS_MAX: Final = 2**27
@@ -51,10 +54,11 @@ def parse_lcs(argv: Argv) -> Options:
     return options
 
 
-def lcs(keys: Keyspace, argv: Argv) -> Reply:
-    options = parse_lcs(argv)
+@commands.read("LCS key key [LEN|IDX|MINMATCHLEN length|WITHMATCHLEN ...]", "7.0.0", parse_lcs)
+def lcs(keys: Keyspace, names: Argv, options: Options) -> Reply:
+    """Returns the longest common subsequence of two values, its length, or its positions."""
     try:
-        one, another = (find_string(keys, key) or b"" for key in argv[1:3])
+        one, another = (find_string(keys, key) or b"" for key in names[:2])
     except WrongTypeError:
         raise BadRequestError("The specified keys must contain string values") from None
     if len(one) * len(another) > CELLS_MAX:

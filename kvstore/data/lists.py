@@ -1,6 +1,6 @@
 """The commands on lists.
 
-The rules for these functions are those of ``kvstore/data/strings.py``. The blocking commands answer as in
+The blocking commands answer as in
 Redis' transactions: at once, and with null if there is nothing.
 """
 
@@ -11,11 +11,13 @@ from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from kvstore.data.block_list import BlockList
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.value_types import LIST
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     MultiPop,
+    check_timeout,
     parse_int,
     parse_limit,
     parse_multi_pop,
@@ -26,6 +28,8 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply
 
+commands: Final = Commands("list", level=6)
+
 _ENDS: Final = frozenset((b"LEFT", b"RIGHT"))
 
 
@@ -35,7 +39,7 @@ def _elements(keys: Keyspace, key: bytes) -> BlockList:
 
 
 def _opened(keys: Keyspace, parts: Sequence[bytes]) -> BlockList:
-    return BlockList(keys.blocks, *parts)
+    return BlockList(keys.blocks, parts[0])
 
 
 def _save(keys: Keyspace, key: bytes, elements: BlockList, event: str) -> None:
@@ -45,8 +49,10 @@ def _save(keys: Keyspace, key: bytes, elements: BlockList, event: str) -> None:
 # ---- Reading -----------------------------------------------------------------------------------
 
 
-def llen(keys: Keyspace, argv: Argv) -> Reply:
-    return len(_elements(keys, argv[1]))
+@commands.read("LLEN key", "1.0.0 fast: RO")
+def llen(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the length of a list."""
+    return len(_elements(keys, key))
 
 
 def parse_range(argv: Argv) -> tuple[int, int]:
@@ -54,16 +60,17 @@ def parse_range(argv: Argv) -> tuple[int, int]:
     return parse_int(argv[2]), parse_int(argv[3])
 
 
-def _bounds(argv: Argv, length: int) -> tuple[int, int]:
+def _bounds(indexes: tuple[int, int], length: int) -> tuple[int, int]:
     """The same for a list of this length, as in a slice of Python."""
-    first, last = (index + length if index < 0 else index for index in parse_range(argv))
+    first, last = (index + length if index < 0 else index for index in indexes)
     return max(first, 0), last + 1
 
 
-def lrange(keys: Keyspace, argv: Argv) -> Reply:
-    parse_range(argv)
-    elements = _elements(keys, argv[1])
-    start, stop = _bounds(argv, len(elements))
+@commands.read("LRANGE key start stop", "1.0.0 brief numbers", parse_range)
+def lrange(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
+    """Returns the elements from start to stop. -1 is the last element."""
+    elements = _elements(keys, key)
+    start, stop = _bounds(indexes, len(elements))
     steps = keys.blocks.steps(min(stop, len(elements)) - start)
     return keys.blocks.reply(elements.slice(start + a, start + b) for a, b in steps)
 
@@ -75,11 +82,13 @@ def _index(word: bytes, elements: BlockList) -> int | None:
     return index if 0 <= index < len(elements) else None
 
 
-def lindex(keys: Keyspace, argv: Argv) -> Reply:
-    elements = _elements(keys, argv[1])
-    if not len(elements) or (index := _index(argv[2], elements)) is None:
+@commands.read("LINDEX key index", "1.0.0 brief")
+def lindex(keys: Keyspace, key: bytes, index: bytes) -> Reply:
+    """Returns one element, or null."""
+    elements = _elements(keys, key)
+    if not len(elements) or (at := _index(index, elements)) is None:
         return None
-    return elements.slice(index, index + 1)[0]
+    return elements.slice(at, at + 1)[0]
 
 
 class LposOptions(NamedTuple):
@@ -116,15 +125,17 @@ _RANK_ZERO: Final = (
 )
 
 
-def lpos(keys: Keyspace, argv: Argv) -> Reply:
-    rank, limit, length = parse_lpos(argv)
-    elements = _elements(keys, argv[1])
+@commands.read("LPOS key element [RANK rank] [COUNT count] [MAXLEN length]", "6.0.6", parse_lpos)
+def lpos(keys: Keyspace, key: bytes, element: bytes, options: LposOptions) -> Reply:
+    """Returns the position of an element, or several positions."""
+    rank, limit, length = options
+    elements = _elements(keys, key)
     length = length or len(elements)
     if rank > 0:
-        places = takewhile(lambda index: index < length, elements.indexes(argv[2]))
+        places = takewhile(lambda index: index < length, elements.indexes(element))
     else:
         first = len(elements) - length
-        places = takewhile(lambda index: index >= first, elements.indexes(argv[2], backwards=True))
+        places = takewhile(lambda index: index >= first, elements.indexes(element, backwards=True))
     found = islice(places, abs(rank) - 1, None)
     return next(found, None) if limit is None else [*islice(found, limit or None)]
 
@@ -137,8 +148,17 @@ def _is_left(name: bytes) -> bool:
     return name[:1] in b"lL"
 
 
+@commands.write("LPUSH key element [element ...]", "1.0.0 fast: RW insert")
+@commands.write("RPUSH key element [element ...]", "1.0.0 fast: RW insert")
+@commands.write("LPUSHX key element [element ...]", "2.2.0 fast: RW insert")
+@commands.write("RPUSHX key element [element ...]", "2.2.0 fast: RW insert")
 def push(keys: Keyspace, argv: Argv) -> Reply:
-    """LPUSH, RPUSH, LPUSHX and RPUSHX."""
+    """Adds elements at the head of a list. Returns its new length.
+
+    RPUSH: Adds elements at the tail of a list. Returns its new length.
+    LPUSHX: Like LPUSH, but only if the list exists.
+    RPUSHX: Like RPUSH, but only if the list exists.
+    """
     elements = _elements(keys, argv[1])
     if argv[0][-1:] in b"xX" and not len(elements):
         return 0
@@ -156,27 +176,31 @@ def parse_linsert(argv: Argv) -> int:
         raise syntax_error() from None
 
 
-def linsert(keys: Keyspace, argv: Argv) -> Reply:
-    distance, elements = parse_linsert(argv), _elements(keys, argv[1])
+@commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0: RW insert", parse_linsert)
+def linsert(keys: Keyspace, key: bytes, pivot: bytes, element: bytes, distance: int) -> Reply:
+    """Inserts an element before or after another. Returns the new length, or -1 if that one is missing."""
+    elements = _elements(keys, key)
     if not len(elements):
         return 0
-    index = next(elements.indexes(argv[3]), None)
+    index = next(elements.indexes(pivot), None)
     if index is None:
         return -1
-    elements.insert(index + distance, argv[4])
-    _save(keys, argv[1], elements, "linsert")
+    elements.insert(index + distance, element)
+    _save(keys, key, elements, "linsert")
     return len(elements)
 
 
-def lset(keys: Keyspace, argv: Argv) -> Reply:
-    elements = _elements(keys, argv[1])
+@commands.write("LSET key index element", "1.0.0: RW update")
+def lset(keys: Keyspace, key: bytes, index: bytes, element: bytes) -> Reply:
+    """Replaces one element."""
+    elements = _elements(keys, key)
     if not len(elements):
         raise BadRequestError("no such key")
-    index = _index(argv[2], elements)
-    if index is None:
+    at = _index(index, elements)
+    if at is None:
         raise BadRequestError("index out of range")
-    elements.replace(index, argv[3])
-    _save(keys, argv[1], elements, "lset")
+    elements.replace(at, element)
+    _save(keys, key, elements, "lset")
     return OK
 
 
@@ -188,25 +212,28 @@ def parse_lrem(argv: Argv) -> int:
     return parse_int(argv[2])
 
 
-def lrem(keys: Keyspace, argv: Argv) -> Reply:
-    limit, elements = parse_lrem(argv), _elements(keys, argv[1])
-    count = elements.remove(argv[3], abs(limit) or len(elements), backwards=limit < 0)
+@commands.write("LREM key count element", "1.0.0 frees: RW delete", parse_lrem)
+def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
+    """Removes elements with this value, from the tail if count is negative. Returns how many."""
+    elements = _elements(keys, key)
+    count = elements.remove(element, abs(limit) or len(elements), backwards=limit < 0)
     if count:
-        _save(keys, argv[1], elements, "lrem")
+        _save(keys, key, elements, "lrem")
     return count
 
 
-def ltrim(keys: Keyspace, argv: Argv) -> Reply:
-    parse_range(argv)
-    elements = _elements(keys, argv[1])
+@commands.write("LTRIM key start stop", "1.0.0 frees: RW delete", parse_range)
+def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
+    """Keeps only the elements from start to stop."""
+    elements = _elements(keys, key)
     length = len(elements)
-    start, stop = _bounds(argv, length)
+    start, stop = _bounds(indexes, length)
     elements.delete(max(start, stop), length)
     elements.delete(0, start)
     if len(elements) < length:
-        _save(keys, argv[1], elements, "ltrim")
+        _save(keys, key, elements, "ltrim")
     elif length:
-        keys.tell("ltrim", argv[1])  # as Redis does
+        keys.tell("ltrim", key)  # as Redis does
     return OK
 
 
@@ -234,24 +261,34 @@ def parse_pop(argv: Argv) -> int | None:
     return parse_pop_count(argv)
 
 
-def pop(keys: Keyspace, argv: Argv) -> Reply:
-    """LPOP and RPOP."""
-    count, elements = parse_pop(argv), _elements(keys, argv[1])
+@commands.write("LPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop)
+@commands.write("RPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop)
+def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
+    """Removes the first element, or several, and returns them.
+
+    RPOP: Removes the last element, or several, and returns them.
+    """
+    elements = _elements(keys, key)
     if not len(elements):
         return None if count is None else NULL_ARRAY
     if count == 0:
         return []
-    found = _pop(keys, argv[1], elements, count or 1, left=_is_left(argv[0]))
+    found = _pop(keys, key, elements, count or 1, left=_is_left(argv[0]))
     return found[0] if count is None else found
 
 
-def parse_bpop(argv: Argv) -> int:
-    """The timeout of BLPOP or BRPOP in milliseconds; raises BadRequestError."""
-    return parse_wait_ms(argv[-1])
-
-
+@commands.write(
+    "BLPOP key [key ...] timeout", "2.0.0 frees noscript: RW access delete", check=check_timeout
+)
+@commands.write(
+    "BRPOP key [key ...] timeout", "2.0.0 frees noscript: RW access delete", check=check_timeout
+)
 def bpop(keys: Keyspace, argv: Argv) -> Reply:
-    """BLPOP and BRPOP."""
+    """Like LPOP, from the first list that is not empty. Waits up to timeout seconds for an element; 0: no
+    limit.
+
+    BRPOP: Like BLPOP, at the tail.
+    """
     for key in argv[1:-1]:
         if len(elements := _elements(keys, key)):
             return [key, *_pop(keys, key, elements, 1, left=_is_left(argv[0][1:]))]
@@ -270,15 +307,21 @@ def parse_blmpop(argv: Argv) -> MultiPop:
     return options
 
 
-def lmpop(keys: Keyspace, argv: Argv) -> Reply:
-    return _pop_of_many(keys, parse_lmpop(argv))
+@commands.write(
+    "LMPOP numkeys key [key ...] LEFT|RIGHT [COUNT count]",
+    "7.0.0 frees: RW access delete",
+    parse_lmpop,
+)
+@commands.write(
+    "BLMPOP timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
+    "7.0.0 frees: RW access delete",
+    parse_blmpop,
+)
+def lmpop(keys: Keyspace, options: MultiPop) -> Reply:
+    """Removes elements from the first list that is not empty, and returns them.
 
-
-def blmpop(keys: Keyspace, argv: Argv) -> Reply:
-    return _pop_of_many(keys, parse_blmpop(argv))
-
-
-def _pop_of_many(keys: Keyspace, options: MultiPop) -> Reply:
+    BLMPOP: Like LMPOP, but waits for an element as BLPOP does.
+    """
     for key in options.keys:
         if len(elements := _elements(keys, key)):
             return [key, _pop(keys, key, elements, options.limit, left=options.end == b"LEFT")]
@@ -303,20 +346,36 @@ def parse_blmove(argv: Argv) -> tuple[bytes, bytes]:
     return ends
 
 
-def parse_brpoplpush(argv: Argv) -> int:
-    """The timeout of BRPOPLPUSH in milliseconds; raises BadRequestError."""
-    return parse_wait_ms(argv[3])
+@commands.write(
+    "LMOVE source destination LEFT|RIGHT LEFT|RIGHT",
+    "6.2.0 numbers: RW access delete, RW insert",
+    parse_lmove,
+)
+@commands.write(
+    "BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout",
+    "6.2.0 noscript: RW access delete, RW insert",
+    parse_blmove,
+)
+def lmove(keys: Keyspace, source: bytes, destination: bytes, ends: tuple[bytes, bytes]) -> Reply:
+    """Moves an element from one end of a list to an end of another list, and returns it.
+
+    BLMOVE: Like LMOVE, but waits for an element as BLPOP does.
+    """
+    return _move(keys, source, destination, ends[0] == b"LEFT", ends[1] == b"LEFT")
 
 
-def lmove(keys: Keyspace, argv: Argv) -> Reply:
-    """LMOVE and BLMOVE."""
-    source, destination = parse_lmove(argv)
-    return _move(keys, argv[1], argv[2], source == b"LEFT", destination == b"LEFT")
+@commands.write("RPOPLPUSH source destination", "1.2.0: RW access delete, RW insert")
+@commands.write(
+    "BRPOPLPUSH source destination timeout",
+    "2.2.0 noscript: RW access delete, RW insert",
+    check=check_timeout,
+)
+def rpoplpush(keys: Keyspace, source: bytes, destination: bytes) -> Reply:
+    """Moves the last element of a list to the head of another list, and returns it.
 
-
-def rpoplpush(keys: Keyspace, argv: Argv) -> Reply:
-    """RPOPLPUSH and BRPOPLPUSH."""
-    return _move(keys, argv[1], argv[2], from_left=False, to_left=True)
+    BRPOPLPUSH: Like RPOPLPUSH, but waits for an element as BLPOP does.
+    """
+    return _move(keys, source, destination, from_left=False, to_left=True)
 
 
 def _move(

@@ -1,7 +1,4 @@
-"""The commands on sets. A set is a map without values.
-
-The rules for these functions are those of ``kvstore/data/strings.py``.
-"""
+"""The commands on sets. A set is a map without values."""
 
 from __future__ import annotations
 
@@ -12,8 +9,9 @@ from typing import Final
 from kvstore.data.block_map import BlockMap
 from kvstore.data.blocks import READ_ALONE
 from kvstore.data.chance import Chance, ranks_to_read
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
-from kvstore.data.scans import scan_names
+from kvstore.data.scans import check_cursor, scan_names
 from kvstore.data.value_types import SET
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
@@ -26,6 +24,8 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import Argv, Reply, SetReply
 
+commands: Final = Commands("set", level=6)
+
 # Up to this size Redis keeps integers in their order, and answers them so.
 _ORDERED_MAX: Final = 512
 
@@ -36,7 +36,7 @@ def _members(keys: Keyspace, key: bytes) -> BlockMap:
 
 
 def _opened(keys: Keyspace, parts: Sequence[bytes]) -> BlockMap:
-    return BlockMap(keys.blocks, *parts)
+    return BlockMap(keys.blocks, parts[0])
 
 
 def _save(keys: Keyspace, key: bytes, members: BlockMap, event: str) -> None:
@@ -58,26 +58,38 @@ def _as_reply(names: list[bytes]) -> Reply:
 # ---- One set -------------------------------------------------------------------------------------
 
 
-def scard(keys: Keyspace, argv: Argv) -> Reply:
-    return len(_members(keys, argv[1]))
+@commands.read("SCARD key", "1.0.0 fast: RO")
+def scard(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the number of members."""
+    return len(_members(keys, key))
 
 
-def smembers(keys: Keyspace, argv: Argv) -> Reply:
-    groups = _members(keys, argv[1]).word_groups()
+@commands.read("SMEMBERS key", "1.0.0 brief")
+def smembers(keys: Keyspace, key: bytes) -> Reply:
+    """Returns all members of a set."""
+    groups = _members(keys, key).word_groups()
     return keys.blocks.reply(_as_reply(words[::2]) for words in groups)
 
 
-def sismember(keys: Keyspace, argv: Argv) -> Reply:
-    return int(argv[2] in _members(keys, argv[1]))
+@commands.read("SISMEMBER key member", "1.0.0 fast: RO")
+def sismember(keys: Keyspace, key: bytes, member: bytes) -> Reply:
+    """Returns 1 if a set has this member, else 0."""
+    return int(member in _members(keys, key))
 
 
-def smismember(keys: Keyspace, argv: Argv) -> Reply:
-    members = _members(keys, argv[1])
-    return [int(name in members) for name in argv[2:]]
+@commands.read("SMISMEMBER key member [member ...]", "6.2.0 fast")
+def smismember(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Like SISMEMBER, for several members."""
+    members = _members(keys, key)
+    return [int(name in members) for name in names]
 
 
+@commands.read("SSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0", check=check_cursor)
 def sscan(keys: Keyspace, argv: Argv) -> Reply:
-    """Each member that is there from the first call of a scan to the last is in one of the replies."""
+    """Returns the next cursor, and some members.
+
+    Each member that is there from the first call of a scan to the last is in one of the replies.
+    """
     cursor, pairs = scan_names(_members(keys, argv[1]), argv)
     return [cursor, [name for name, _ in pairs]]
 
@@ -89,54 +101,63 @@ def parse_srandmember(argv: Argv) -> int | None:
     return parse_draw(argv, b"")[0]
 
 
-def srandmember(keys: Keyspace, argv: Argv) -> Reply:
-    count, members = parse_srandmember(argv), _members(keys, argv[1])
+@commands.read("SRANDMEMBER key [count]", "1.0.0", parse_srandmember)
+def srandmember(keys: Keyspace, key: bytes, count: int | None) -> Reply:
+    """Returns one random member, or several. With a negative count, members can repeat."""
+    members = _members(keys, key)
     ranks = ranks_to_read(keys, len(members), count)
     names = [name for name, _ in members.draw(ranks)]
     return names if count is not None else names[0] if names else None
 
 
-def sadd(keys: Keyspace, argv: Argv) -> Reply:
-    members = _members(keys, argv[1])
-    if len(argv) == 3:  # as most often: one member
-        count = int(members.put(argv[2]))
-    else:
-        count = members.put_all(dict.fromkeys(argv[2:], b"").items())
-    if count:
-        _save(keys, argv[1], members, "sadd")
-    return count
-
-
-def srem(keys: Keyspace, argv: Argv) -> Reply:
-    members = _members(keys, argv[1])
-    count = members.remove_all(argv[2:])
-    if count:
-        _save(keys, argv[1], members, "srem")
-    return count
-
-
-def smove(keys: Keyspace, argv: Argv) -> Reply:
-    _, key, new_key, name = argv
+@commands.write("SADD key member [member ...]", "1.0.0 fast: RW insert")
+def sadd(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Adds members to a set. Returns how many are new."""
     members = _members(keys, key)
+    if len(names) == 1:  # as most often: one member
+        count = int(members.put(names[0]))
+    else:
+        count = members.put_all(dict.fromkeys(names, b"").items())
+    if count:
+        _save(keys, key, members, "sadd")
+    return count
+
+
+@commands.write("SREM key member [member ...]", "1.0.0 fast frees: RW delete")
+def srem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Removes members. Returns how many existed."""
+    members = _members(keys, key)
+    count = members.remove_all(names)
+    if count:
+        _save(keys, key, members, "srem")
+    return count
+
+
+@commands.write("SMOVE source destination member", "1.0.0 fast frees: RW access delete, RW insert")
+def smove(keys: Keyspace, source: bytes, destination: bytes, member: bytes) -> Reply:
+    """Moves a member to another set. Returns 1, or 0 if it does not exist."""
+    members = _members(keys, source)
     if not len(members):
         return 0
-    others = _members(keys, new_key)
-    if key == new_key or name not in members:
-        return int(name in members)
-    members.remove(name)
-    _save(keys, key, members, "srem")
-    if others.put(name):
-        _save(keys, new_key, others, "sadd")
+    others = _members(keys, destination)
+    if source == destination or member not in members:
+        return int(member in members)
+    members.remove(member)
+    _save(keys, source, members, "srem")
+    if others.put(member):
+        _save(keys, destination, others, "sadd")
     return 1
 
 
-def spop(keys: Keyspace, argv: Argv) -> Reply:
-    count, members = parse_pop_count(argv), _members(keys, argv[1])
-    chance = Chance.of_write(keys.moment, argv[1], len(members))
+@commands.write("SPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop_count)
+def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
+    """Removes one random member, or several, and returns them."""
+    members = _members(keys, key)
+    chance = Chance.of_write(keys.moment, key, len(members))
     ranks = chance.ranks(len(members), 1 if count is None else count)
     names = [name for name, _ in members.take(ranks)]
     if names:
-        _save(keys, argv[1], members, "spop")
+        _save(keys, key, members, "spop")
     return SetReply(names) if count is not None else names[0] if names else None
 
 
@@ -179,36 +200,48 @@ def _diff(sets: Sequence[BlockMap]) -> list[bytes]:
     return [*names]
 
 
-def _store(keys: Keyspace, argv: Argv, names: list[bytes]) -> Reply:
-    """Set the destination to these members."""
+def _store(keys: Keyspace, key: bytes, event: str, names: list[bytes]) -> Reply:
+    """Set a key to these members."""
     members = BlockMap(keys.blocks)
     members.fill(dict.fromkeys(names, b"").items())
-    keys.replace(argv[1], SET, (members.part,), argv[0].decode().lower())
+    keys.replace(key, SET, (members.part,), event)
     return len(names)
 
 
-def sinter(keys: Keyspace, argv: Argv) -> Reply:
-    return _as_reply(_inter(_all_members(keys, argv[1:])))
+@commands.read("SINTER key [key ...]", "1.0.0")
+def sinter(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the members that all of these sets have."""
+    return _as_reply(_inter(_all_members(keys, names)))
 
 
-def sinterstore(keys: Keyspace, argv: Argv) -> Reply:
-    return _store(keys, argv, _inter(_all_members(keys, argv[2:])))
+@commands.write("SINTERSTORE destination key [key ...]", "1.0.0: RW update, RO access")
+def sinterstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
+    """Stores the result of SINTER in a key. Returns its size."""
+    return _store(keys, destination, "sinterstore", _inter(_all_members(keys, names)))
 
 
-def sunion(keys: Keyspace, argv: Argv) -> Reply:
-    return _as_reply(_union(_all_members(keys, argv[1:])))
+@commands.read("SUNION key [key ...]", "1.0.0")
+def sunion(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the members that any of these sets has."""
+    return _as_reply(_union(_all_members(keys, names)))
 
 
-def sunionstore(keys: Keyspace, argv: Argv) -> Reply:
-    return _store(keys, argv, _union(_all_members(keys, argv[2:])))
+@commands.write("SUNIONSTORE destination key [key ...]", "1.0.0: OW update, RO access")
+def sunionstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
+    """Stores the result of SUNION in a key. Returns its size."""
+    return _store(keys, destination, "sunionstore", _union(_all_members(keys, names)))
 
 
-def sdiff(keys: Keyspace, argv: Argv) -> Reply:
-    return _as_reply(_diff(_all_members(keys, argv[1:])))
+@commands.read("SDIFF key [key ...]", "1.0.0")
+def sdiff(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the members of the first set that no other set has."""
+    return _as_reply(_diff(_all_members(keys, names)))
 
 
-def sdiffstore(keys: Keyspace, argv: Argv) -> Reply:
-    return _store(keys, argv, _diff(_all_members(keys, argv[2:])))
+@commands.write("SDIFFSTORE destination key [key ...]", "1.0.0: OW update, RO access")
+def sdiffstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
+    """Stores the result of SDIFF in a key. Returns its size."""
+    return _store(keys, destination, "sdiffstore", _diff(_all_members(keys, names)))
 
 
 def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:
@@ -225,6 +258,8 @@ def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:
     return names, limit or None
 
 
-def sintercard(keys: Keyspace, argv: Argv) -> Reply:
-    names, limit = parse_sintercard(argv)
+@commands.read("SINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_sintercard)
+def sintercard(keys: Keyspace, asked: tuple[Argv, int | None]) -> Reply:
+    """Returns how many members all of these sets have in common."""
+    names, limit = asked
     return len(_inter(_all_members(keys, names))[:limit])

@@ -1,24 +1,27 @@
 """SORT: the elements of a list, set or sorted set in order, or what other keys hold for them.
 
-The rules for these functions are those of ``kvstore/data/strings.py``. There is no locale: ALPHA compares
+There is no locale: ALPHA compares
 bytes, on every node alike.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from kvstore.data import sorted_sets
 from kvstore.data.block_list import BlockList
 from kvstore.data.block_map import BlockMap
 from kvstore.data.blocks import NO_LIMIT
+from kvstore.data.declare import Commands
 from kvstore.data.hashes import find_fields
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.sorted_sets import SortedSet
 from kvstore.data.value_types import LIST, SET, WrongTypeError, type_of
-from kvstore.protocol.arguments import parse_double, parse_int, syntax_error
+from kvstore.protocol.arguments import options_of, parse_double, parse_int, syntax_error
 from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("generic", level=6)
 
 
 class SortOptions(NamedTuple):
@@ -47,45 +50,66 @@ class SortOptions(NamedTuple):
         return slice(start, length if self.limit < 0 else min(start + self.limit, length))
 
 
+def sort_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
+    """Each option of a SORT, with the words that belong to it."""
+    return options_of(argv[2:], {b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1})
+
+
 def parse_sort(argv: Argv) -> SortOptions:
     """The options of SORT or SORT_RO; raises BadRequestError."""
     options = SortOptions()
     gets = []
     may_store = not argv[0].upper().endswith(b"_RO")
-    at = 2
-    while at < len(argv):
-        match argv[at].upper(), *argv[at + 1 : at + 3]:
-            case (b"ASC" | b"DESC") as order, *_:
+    for option in sort_options(argv):
+        match option:
+            case (b"ASC" | b"DESC") as order, _:
                 options = options._replace(is_descending=order == b"DESC")
-            case b"ALPHA", *_:
+            case b"ALPHA", _:
                 options = options._replace(is_alpha=True)
-            case b"LIMIT", start, limit:
+            case b"LIMIT", [start, limit]:
                 options = options._replace(start=parse_int(start), limit=parse_int(limit))
-                at += 2
-            case b"BY", pattern, *_:
+            case b"BY", [pattern]:
                 options = options._replace(by=pattern)
-                at += 1
-            case b"GET", pattern, *_:
+            case b"GET", [pattern]:
                 gets.append(pattern)
-                at += 1
-            case b"STORE", key, *_ if may_store:
+            case b"STORE", [key] if may_store:
                 options = options._replace(destination=key)
-                at += 1
             case _:
                 raise syntax_error()
-        at += 1
     return options._replace(gets=tuple(gets))
 
 
-def sort(keys: Keyspace, argv: Argv) -> Reply:
-    """SORT and SORT_RO."""
-    options = parse_sort(argv)
+def _stored(argv: Argv) -> Argv:
+    """The key that gets the result, if there is one. The last STORE counts."""
+    return [(), *(rest for word, rest in sort_options(argv) if word == b"STORE")][-1]
+
+
+@commands.write(
+    "SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE key]",
+    "1.0.0: RO access, OW update",
+    parse_sort,
+    more_keys=_stored,
+    only_reads=lambda argv: not _stored(argv),
+    also="dangerous list set sortedset",
+)
+@commands.read(
+    "SORT_RO key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
+    "7.0.0",
+    parse_sort,
+    more_keys=lambda argv: (),  # there are none, but clients get the flag that Redis gives them
+    also="dangerous list set sortedset",
+)
+def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
+    """Returns or stores the elements of a list, set or sorted set in order.
+
+    SORT_RO: Like SORT, but can only read.
+    """
     if options.reads_others:  # which a frozen copy lacks
         keys.blocks.read_max = NO_LIMIT
     if options.by is not None and b"*" not in options.by:
-        elements = _elements(keys, argv[1], options)
+        elements = _elements(keys, key, options)
     else:
-        elements = _in_order(keys, _elements(keys, argv[1], SortOptions()), options)
+        elements = _in_order(keys, _elements(keys, key, SortOptions()), options)
         elements = elements[options.part(len(elements))]
     found: Sequence[bytes | None] = elements
     if options.gets:

@@ -1,6 +1,6 @@
 """The commands on the members of sorted sets.
 
-The rules for these functions are those of ``kvstore/data/strings.py``. The commands on ranges are in
+The commands on ranges are in
 ``kvstore/data/sorted_set_ranges.py``, those on several sorted sets in ``kvstore/data/sorted_set_unions.py``.
 """
 
@@ -11,13 +11,15 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.data.chance import ranks_to_read
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.layout import SCORES_ALONE_MAX
-from kvstore.data.scans import scan_names
+from kvstore.data.scans import check_cursor, scan_names
 from kvstore.data.sorted_sets import Scored, find, save, with_scores
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     MultiPop,
+    check_timeout,
     parse_double,
     parse_doubles,
     parse_draw,
@@ -28,30 +30,42 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Pairs, Reply
 
+commands: Final = Commands("sorted-set", level=6)
+
 # ---- Reading -----------------------------------------------------------------------------------
 
 
-def zcard(keys: Keyspace, argv: Argv) -> Reply:
-    return len(find(keys, argv[1]))
+@commands.read("ZCARD key", "1.2.0 fast: RO")
+def zcard(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the number of members."""
+    return len(find(keys, key))
 
 
-def zscore(keys: Keyspace, argv: Argv) -> Reply:
-    score = find(keys, argv[1]).score(argv[2])
+@commands.read("ZSCORE key member", "1.2.0 fast")
+def zscore(keys: Keyspace, key: bytes, member: bytes) -> Reply:
+    """Returns the score of a member, or null."""
+    score = find(keys, key).score(member)
     return None if score is None else Double(score)
 
 
-def zmscore(keys: Keyspace, argv: Argv) -> Reply:
-    scores = map(find(keys, argv[1]).score, argv[2:])
+@commands.read("ZMSCORE key member [member ...]", "6.2.0 fast")
+def zmscore(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Returns the scores of several members."""
+    scores = map(find(keys, key).score, names)
     return [None if score is None else Double(score) for score in scores]
 
 
-def zrank(keys: Keyspace, argv: Argv) -> Reply:
-    return find(keys, argv[1]).rank(argv[2])
+@commands.read("ZRANK key member", "2.0.0 fast")
+def zrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
+    """Returns how many members rank below this one, or null if it does not exist."""
+    return find(keys, key).rank(member)
 
 
-def zrevrank(keys: Keyspace, argv: Argv) -> Reply:
-    members = find(keys, argv[1])
-    rank = members.rank(argv[2])
+@commands.read("ZREVRANK key member", "2.0.0 fast")
+def zrevrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
+    """Returns how many members rank above this one, or null if it does not exist."""
+    members = find(keys, key)
+    rank = members.rank(member)
     return None if rank is None else len(members) - 1 - rank
 
 
@@ -60,8 +74,10 @@ def parse_zrandmember(argv: Argv) -> tuple[int | None, bool]:
     return parse_draw(argv, b"WITHSCORES")
 
 
-def zrandmember(keys: Keyspace, argv: Argv) -> Reply:
-    (count, has_scores), members = parse_zrandmember(argv), find(keys, argv[1])
+@commands.read("ZRANDMEMBER key [count [WITHSCORES]]", "6.2.0", parse_zrandmember)
+def zrandmember(keys: Keyspace, key: bytes, asked: tuple[int | None, bool]) -> Reply:
+    """Returns one random member, or several. With a negative count, members can repeat."""
+    (count, has_scores), members = asked, find(keys, key)
     ranks = ranks_to_read(keys, len(members), count)
     drawn = members.pick(reversed(ranks))  # all of them come in this order in Redis
     if has_scores:
@@ -70,8 +86,12 @@ def zrandmember(keys: Keyspace, argv: Argv) -> Reply:
     return names if count is not None else names[0] if names else None
 
 
+@commands.read("ZSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0", check=check_cursor)
 def zscan(keys: Keyspace, argv: Argv) -> Reply:
-    """Each member that is there from the first call of a scan to the last is in one of the replies."""
+    """Returns the next cursor, and some members with their scores.
+
+    Each member that is there from the first call of a scan to the last is in one of the replies.
+    """
     cursor, pairs = scan_names(find(keys, argv[1]), argv)
     # Never doubles, even in RESP3.
     return [cursor, [word for member, score in pairs for word in (member, Double(score).digits())]]
@@ -136,21 +156,22 @@ def parse_zadd(argv: Argv) -> Addition:
     return Addition([*zip(members, parse_doubles(scores), strict=True)], flags)
 
 
-def zadd(keys: Keyspace, argv: Argv) -> Reply:
-    return add(keys, argv[1], parse_zadd(argv))
-
-
 def parse_zincrby(argv: Argv) -> Addition:
     """Raises BadRequestError."""
     return Addition([(argv[3], parse_double(argv[2]))], frozenset((b"INCR",)))
 
 
-def zincrby(keys: Keyspace, argv: Argv) -> Reply:
-    return add(keys, argv[1], parse_zincrby(argv))
+@commands.write(
+    "ZADD key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
+    "1.2.0 fast numbers: RW update",
+    parse_zadd,
+)
+@commands.write("ZINCRBY key increment member", "1.2.0 fast numbers", parse_zincrby)
+def zadd(keys: Keyspace, key: bytes, addition: Addition) -> Reply:
+    """Sets the scores of members. Returns how many are new, or with INCR the new score.
 
-
-def add(keys: Keyspace, key: bytes, addition: Addition) -> Reply:
-    """The reply is that of ZADD."""
+    ZINCRBY: Adds to a member's score. Returns the result.
+    """
     pairs, flags = addition
     members, has_conditions = find(keys, key), bool(flags) and not flags <= {b"CH"}
     added = changed = 0
@@ -186,11 +207,13 @@ def add(keys: Keyspace, key: bytes, addition: Addition) -> Reply:
 _ENDS: Final = (b"MIN", b"MAX")
 
 
-def zrem(keys: Keyspace, argv: Argv) -> Reply:
-    members = find(keys, argv[1])
-    count = members.remove_all(argv[2:])
+@commands.write("ZREM key member [member ...]", "1.2.0 fast frees: RW delete")
+def zrem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Removes members. Returns how many existed."""
+    members = find(keys, key)
+    count = members.remove_all(names)
     if count:
-        save(keys, argv[1], members, "zrem")
+        save(keys, key, members, "zrem")
     return count
 
 
@@ -206,10 +229,14 @@ def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
     return with_scores(popped if end == b"MIN" else popped[::-1])
 
 
-def zpop(keys: Keyspace, argv: Argv) -> Reply:
-    """ZPOPMIN and ZPOPMAX."""
-    count = parse_pop_count(argv)
-    popped = _pop(keys, argv[1], argv[0][-3:].upper(), 1 if count is None else count)
+@commands.write("ZPOPMIN key [count]", "5.0.0 fast frees plain: RW access delete", parse_pop_count)
+@commands.write("ZPOPMAX key [count]", "5.0.0 fast frees plain: RW access delete", parse_pop_count)
+def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
+    """Removes the member with the lowest score, or several, and returns them.
+
+    ZPOPMAX: Removes the member with the highest score, or several, and returns them.
+    """
+    popped = _pop(keys, key, argv[0][-3:].upper(), 1 if count is None else count)
     return popped.flat() if count is None else popped
 
 
@@ -235,25 +262,39 @@ def parse_bzmpop(argv: Argv) -> MultiPop:
     return pop
 
 
-def _zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
+@commands.write(
+    "ZMPOP numkeys key [key ...] MIN|MAX [COUNT count]",
+    "7.0.0 frees: RW access delete",
+    parse_zmpop,
+)
+@commands.write(
+    "BZMPOP timeout numkeys key [key ...] MIN|MAX [COUNT count]",
+    "7.0.0 frees: RW access delete",
+    parse_bzmpop,
+)
+def zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
+    """Removes members from the first sorted set that is not empty, and returns them.
+
+    BZMPOP: Like ZMPOP, but waits as BLPOP does.
+    """
     found = _pop_first(keys, pop.keys, pop.end, pop.limit)
     return NULL_ARRAY if found is None else [found[0], [*found[1]]]
 
 
-def zmpop(keys: Keyspace, argv: Argv) -> Reply:
-    return _zmpop(keys, parse_zmpop(argv))
-
-
-def bzmpop(keys: Keyspace, argv: Argv) -> Reply:
-    return _zmpop(keys, parse_bzmpop(argv))
-
-
-def parse_bzpop(argv: Argv) -> int:
-    """How long BZPOPMIN or BZPOPMAX may wait; raises BadRequestError."""
-    return parse_wait_ms(argv[-1])
-
-
+@commands.write(
+    "BZPOPMIN key [key ...] timeout",
+    "5.0.0 fast frees noscript: RW access delete",
+    check=check_timeout,
+)
+@commands.write(
+    "BZPOPMAX key [key ...] timeout",
+    "5.0.0 fast frees noscript: RW access delete",
+    check=check_timeout,
+)
 def bzpop(keys: Keyspace, argv: Argv) -> Reply:
-    """BZPOPMIN and BZPOPMAX."""
+    """Like ZPOPMIN, from the first sorted set that is not empty. Waits as BLPOP does.
+
+    BZPOPMAX: Like ZPOPMAX, from the first sorted set that is not empty. Waits as BLPOP does.
+    """
     found = _pop_first(keys, argv[1:-1], argv[0][-3:].upper())
     return NULL_ARRAY if found is None else [found[0], *found[1].flat()]

@@ -1,7 +1,6 @@
 """The commands on ranges of sorted sets: by rank, by score, by name.
 
 Whatever a range is given by, it comes to two ranks. So all ranges cost the same.
-The rules for these functions are those of ``kvstore/data/strings.py``.
 """
 
 from __future__ import annotations
@@ -11,11 +10,14 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.sorted_sets import Scored, SortedSet, find, replace, save, with_scores
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, read_double, syntax_error
 from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("sorted-set", level=6)
 
 # ---- The ends of a range -----------------------------------------------------------------------
 
@@ -147,10 +149,30 @@ def parse_zrange(argv: Argv) -> Range:
     )
 
 
-def zrange(keys: Keyspace, argv: Argv) -> Reply:
-    """ZRANGE, ZREVRANGE, ZRANGEBYSCORE, ZREVRANGEBYSCORE, ZRANGEBYLEX and ZREVRANGEBYLEX."""
-    asked = parse_zrange(argv)
-    members = find(keys, argv[1])
+@commands.read(
+    "ZRANGE key start stop [<BYSCORE|BYLEX> [LIMIT offset count]] [REV] [WITHSCORES]",
+    "1.2.0 brief numbers",
+    parse_zrange,
+)
+@commands.read("ZREVRANGE key start stop [WITHSCORES]", "1.2.0 brief", parse_zrange)
+@commands.read(
+    "ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]", "1.0.5 brief", parse_zrange
+)
+@commands.read(
+    "ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]", "2.2.0 brief", parse_zrange
+)
+@commands.read("ZRANGEBYLEX key min max [LIMIT offset count]", "2.8.9 brief", parse_zrange)
+@commands.read("ZREVRANGEBYLEX key max min [LIMIT offset count]", "2.8.9 brief", parse_zrange)
+def zrange(keys: Keyspace, key: bytes, asked: Range) -> Reply:
+    """Returns members by rank, by score or by name.
+
+    ZREVRANGE: Returns members by rank, highest score first.
+    ZRANGEBYSCORE: Returns the members with a score from min to max.
+    ZREVRANGEBYSCORE: Like ZRANGEBYSCORE, highest score first.
+    ZRANGEBYLEX: Returns the members between two names, if all have the same score.
+    ZREVRANGEBYLEX: Like ZRANGEBYLEX, in reverse order.
+    """
+    members = find(keys, key)
     ranks = asked.ranks(members)
 
     def read(start: int, stop: int) -> Reply:
@@ -160,11 +182,17 @@ def zrange(keys: Keyspace, argv: Argv) -> Reply:
     return keys.blocks.reply(read(*step) for step in keys.blocks.steps(len(ranks)))
 
 
-def zrangestore(keys: Keyspace, argv: Argv) -> Reply:
-    members, stored = find(keys, argv[2]), SortedSet(keys.blocks)
-    if ranks := parse_zrange(argv).ranks(members):
+@commands.write(
+    "ZRANGESTORE destination source min max [<BYSCORE|BYLEX> [LIMIT offset count]] [REV]",
+    "6.2.0: OW update, RO access",
+    parse_zrange,
+)
+def zrangestore(keys: Keyspace, destination: bytes, source: bytes, asked: Range) -> Reply:
+    """Stores the result of ZRANGE in a key. Returns its size."""
+    members, stored = find(keys, source), SortedSet(keys.blocks)
+    if ranks := asked.ranks(members):
         stored.fill_from(members, min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1)
-    return replace(keys, argv, stored)
+    return replace(keys, destination, "zrangestore", stored)
 
 
 # ---- Counting and removing ---------------------------------------------------------------------
@@ -184,18 +212,30 @@ def parse_bounds(argv: Argv) -> tuple[Bound, Bound]:
     return bound(argv[2], False), bound(argv[3], True)
 
 
-def zcount(keys: Keyspace, argv: Argv) -> Reply:
-    """ZCOUNT and ZLEXCOUNT."""
-    (start, stop), members = parse_bounds(argv), find(keys, argv[1])
+@commands.read("ZCOUNT key min max", "2.0.0 fast", parse_bounds)
+@commands.read("ZLEXCOUNT key min max", "2.8.9 fast", parse_bounds)
+def zcount(keys: Keyspace, key: bytes, bounds: tuple[Bound, Bound]) -> Reply:
+    """Returns how many members have a score from min to max.
+
+    ZLEXCOUNT: Returns how many members are between two names, if all have the same score.
+    """
+    (start, stop), members = bounds, find(keys, key)
     return max(stop(members) - start(members), 0)
 
 
-def zremrange(keys: Keyspace, argv: Argv) -> Reply:
-    """ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX."""
-    bounds, members = parse_bounds(argv), find(keys, argv[1])
+@commands.write("ZREMRANGEBYRANK key start stop", "2.0.0 frees: RW delete", parse_bounds)
+@commands.write("ZREMRANGEBYSCORE key min max", "1.2.0 frees: RW delete", parse_bounds)
+@commands.write("ZREMRANGEBYLEX key min max", "2.8.9 frees: RW delete", parse_bounds)
+def zremrange(keys: Keyspace, key: bytes, argv: Argv, bounds: tuple[Bound, Bound]) -> Reply:
+    """Removes members by rank. Returns how many.
+
+    ZREMRANGEBYSCORE: Removes members by score. Returns how many.
+    ZREMRANGEBYLEX: Removes members by name. Returns how many.
+    """
+    members = find(keys, key)
     start, stop = (bound(members) for bound in bounds)
     if start >= stop:
         return 0
     members.delete(start, stop)
-    save(keys, argv[1], members, argv[0].decode().lower())
+    save(keys, key, members, argv[0].decode().lower())
     return stop - start

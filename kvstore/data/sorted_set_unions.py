@@ -1,7 +1,6 @@
 """The commands on several sorted sets: ZUNION, ZINTER, ZDIFF and their relatives.
 
 Sets may be among them. There each score is 1.
-The rules for these functions are those of ``kvstore/data/strings.py``.
 """
 
 from __future__ import annotations
@@ -14,12 +13,15 @@ from typing import Final, NamedTuple
 
 from kvstore.data.block_map import BlockMap
 from kvstore.data.blocks import READ_ALONE
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.sorted_sets import Scored, SortedSet, find, store, with_scores
 from kvstore.data.value_types import SET, type_of
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_double, parse_int, parse_limit, syntax_error
 from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("sorted-set", level=6)
 
 # ---- Arguments ---------------------------------------------------------------------------------
 
@@ -41,6 +43,7 @@ _AGGREGATES: Final[Mapping[bytes, Aggregate]] = {
 class Operation(NamedTuple):
     """The arguments of such a command."""
 
+    name: str  # of the command, in small letters
     keys: Argv
     weights: Sequence[float]  # one for each key
     aggregate: Aggregate = _AGGREGATES[b"SUM"]
@@ -59,7 +62,7 @@ def parse_operation(argv: Argv) -> Operation:
         raise BadRequestError(f"at least 1 input key is needed for '{name.lower()}' command")
     if key_count > len(words):
         raise syntax_error()
-    operation = Operation(words[:key_count], [1.0] * key_count)
+    operation = Operation(name.lower(), words[:key_count], [1.0] * key_count)
     rest = iter(words[key_count:])
     for word in rest:
         match word.upper():
@@ -160,29 +163,65 @@ def _smallest_first(
     return sorted(zip(sources, operation.weights, strict=True), key=lambda source: len(source[0]))
 
 
-_FUNCTIONS: Final = {b"ZUNION": _union, b"ZINTER": _inter, b"ZDIFF": _diff}
+_FUNCTIONS: Final = {"zunion": _union, "zinter": _inter, "zdiff": _diff}
 
 
-def _combined(keys: Keyspace, argv: Argv, operation: Operation) -> Iterable[Scored]:
+def _combined(keys: Keyspace, operation: Operation) -> Iterable[Scored]:
     """The members of the result, in no order."""
     found_by_key = {key: _find(keys, key) for key in operation.keys}
     sources = [found_by_key[key] for key in operation.keys]
-    return _FUNCTIONS[argv[0].upper().removesuffix(b"STORE")](sources, operation)
+    return _FUNCTIONS[operation.name.removesuffix("store")](sources, operation)
 
 
-def zcombine(keys: Keyspace, argv: Argv) -> Reply:
-    """ZUNION, ZINTER and ZDIFF."""
-    operation = parse_operation(argv)
-    found = keys.blocks.in_order(_combined(keys, argv, operation), itemgetter(1, 0))
+@commands.read(
+    "ZUNION numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] "
+    "[WITHSCORES]",
+    "6.2.0",
+    parse_operation,
+)
+@commands.read(
+    "ZINTER numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] "
+    "[WITHSCORES]",
+    "6.2.0",
+    parse_operation,
+)
+@commands.read("ZDIFF numkeys key [key ...] [WITHSCORES]", "6.2.0", parse_operation)
+def zcombine(keys: Keyspace, operation: Operation) -> Reply:
+    """Returns the members that any of these sorted sets has.
+
+    ZINTER: Returns the members that all of these sorted sets have.
+    ZDIFF: Returns the members of the first sorted set that no other has.
+    """
+    found = keys.blocks.in_order(_combined(keys, operation), itemgetter(1, 0))
     return with_scores(found) if operation.has_scores else [member for member, _ in found]
 
 
-def zcombinestore(keys: Keyspace, argv: Argv) -> Reply:
-    """ZUNIONSTORE, ZINTERSTORE and ZDIFFSTORE."""
-    return store(keys, argv, _combined(keys, argv, parse_operation(argv)))
+@commands.write(
+    "ZUNIONSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE "
+    "<SUM|MIN|MAX>]",
+    "2.0.0: OW update, RO access",
+    parse_operation,
+)
+@commands.write(
+    "ZINTERSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE "
+    "<SUM|MIN|MAX>]",
+    "2.0.0: OW update, RO access",
+    parse_operation,
+)
+@commands.write(
+    "ZDIFFSTORE destination numkeys key [key ...]", "6.2.0: OW update, RO access", parse_operation
+)
+def zcombinestore(keys: Keyspace, destination: bytes, operation: Operation) -> Reply:
+    """Stores the result of ZUNION in a key. Returns its size.
+
+    ZINTERSTORE: Stores the result of ZINTER in a key. Returns its size.
+    ZDIFFSTORE: Stores the result of ZDIFF in a key. Returns its size.
+    """
+    return store(keys, destination, operation.name, _combined(keys, operation))
 
 
-def zintercard(keys: Keyspace, argv: Argv) -> Reply:
-    operation = parse_operation(argv)
+@commands.read("ZINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_operation)
+def zintercard(keys: Keyspace, operation: Operation) -> Reply:
+    """Returns how many members all of these sorted sets have in common."""
     sources = [_find(keys, key) for key in operation.keys]
     return len(_inter(sources, operation)[: operation.limit])

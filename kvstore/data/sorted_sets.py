@@ -18,7 +18,7 @@ from kvstore.data.block_map import BlockMap
 from kvstore.data.blocks import Blocks
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.value_types import SORTED_SET
-from kvstore.protocol.replies import Argv, Double, Pairs
+from kvstore.protocol.replies import Double, Pairs
 
 Scored = tuple[bytes, float]  # a member and its score
 
@@ -188,16 +188,16 @@ def save(keys: Keyspace, key: bytes, members: SortedSet, event: str) -> None:
     keys.update(key, SORTED_SET, members.parts, event)
 
 
-def store(keys: Keyspace, argv: Argv, pairs: Iterable[Scored]) -> int:
-    """Set the first key of a command such as ZUNIONSTORE to these members; how many there are."""
+def store(keys: Keyspace, key: bytes, event: str, pairs: Iterable[Scored]) -> int:
+    """Set a key to these members, as ZUNIONSTORE does; how many there are."""
     members = SortedSet(keys.blocks)
     members.fill(pairs)
-    return replace(keys, argv, members)
+    return replace(keys, key, event, members)
 
 
-def replace(keys: Keyspace, argv: Argv, members: SortedSet) -> int:
+def replace(keys: Keyspace, key: bytes, event: str, members: SortedSet) -> int:
     """The same with a sorted set that was made for it."""
-    keys.replace(argv[1], SORTED_SET, members.parts, argv[0].decode().lower())
+    keys.replace(key, SORTED_SET, members.parts, event)
     return len(members)
 
 

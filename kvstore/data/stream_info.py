@@ -1,7 +1,4 @@
-"""XINFO: what is known of a stream, its consumer groups and their consumers.
-
-The rules for this function are those of ``kvstore/data/strings.py``.
-"""
+"""XINFO: what is known of a stream, its consumer groups and their consumers."""
 
 from __future__ import annotations
 
@@ -16,6 +13,7 @@ from kvstore.data.consumer_groups import (
     all_groups,
     find_group,
 )
+from kvstore.data.declare import Commands
 from kvstore.data.group_commands import no_group
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.stream_ids import ID_MAX, format_id
@@ -23,6 +21,8 @@ from kvstore.data.streams import Stream, as_reply
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, parse_subcommand, wrong_subcommand
 from kvstore.protocol.replies import Argv, Reply, SimpleString
+
+commands: Final = Commands("stream")
 
 _ARITIES: Final = {b"STREAM": -3, b"GROUPS": 3, b"CONSUMERS": 4, b"HELP": 2}
 _HELP: Final = (
@@ -44,8 +44,14 @@ def parse_xinfo(argv: Argv) -> bytes:
     return parse_subcommand(argv, _ARITIES)
 
 
-def xinfo(keys: Keyspace, argv: Argv) -> Reply:
-    subcommand = parse_xinfo(argv)
+@commands.read(
+    "XINFO subcommand [key [argument ...]]",
+    "5.0.0",
+    parse_xinfo,
+    subcommands="CONSUMERS GROUPS HELP STREAM",
+)
+def xinfo(keys: Keyspace, argv: Argv, subcommand: bytes) -> Reply:
+    """Describes a stream: STREAM, GROUPS or CONSUMERS."""
     if subcommand == b"HELP":
         return [*map(SimpleString, _HELP)]
     stream = Stream(keys, argv[2])

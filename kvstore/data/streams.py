@@ -3,8 +3,6 @@
 A stream is a key even without entries: it remembers its last id. Its value has three parts: a header,
 the entries (``kvstore/data/stream_entries.py``), and the groups (``kvstore/data/consumer_groups.py``). The
 header says only what the entries do not, so an XADD leaves it alone.
-
-The rules for these functions are those of ``kvstore/data/strings.py``.
 """
 
 from __future__ import annotations
@@ -17,6 +15,7 @@ from typing import Final
 
 from kvstore.data.block_map import BlockMap
 from kvstore.data.blocks import ELEMENT
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.stream_entries import Entries, Entry
 from kvstore.data.stream_ids import (
@@ -29,8 +28,16 @@ from kvstore.data.stream_ids import (
 )
 from kvstore.data.value_types import STREAM
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import parse_int, parse_timeout_ms, syntax_error, wrong_arity
+from kvstore.protocol.arguments import (
+    options_of,
+    parse_int,
+    parse_timeout_ms,
+    syntax_error,
+    wrong_arity,
+)
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
+
+commands: Final = Commands("stream", level=6)
 
 _ID_BYTES: Final = 16
 # XSETID and RESTORE may set the count of all entries to any number of 64 bits, and it goes on from there.
@@ -167,8 +174,15 @@ def _parse_new_id(text: bytes) -> tuple[int, bool]:
     return parse_id(text[:-2] if has_any_number else text), has_any_number
 
 
-def xadd(keys: Keyspace, argv: Argv) -> Reply:
-    options, stream = parse_xadd(argv), Stream(keys, argv[1])
+@commands.write(
+    "XADD key [NOMKSTREAM] [<MAXLEN|MINID> <[=] threshold|~ threshold [LIMIT limit]>] id field "
+    "value [field value ...]",
+    "5.0.0 fast numbers: RW update",
+    parse_xadd,
+)
+def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
+    """Adds an entry to a stream. Returns its id. With the id *, the store chooses one."""
+    stream = Stream(keys, key)
     if options.only_if_exists and not stream.exists:
         return None
     number = _new_id(stream, argv[options.id_at])
@@ -177,7 +191,7 @@ def xadd(keys: Keyspace, argv: Argv) -> Reply:
     is_trimmed = options.trimming.is_given and _trim(stream, options.trimming)
     stream.save("xadd")
     if is_trimmed:
-        keys.tell("xtrim", argv[1])
+        keys.tell("xtrim", key)
     return format_id(number)
 
 
@@ -279,8 +293,14 @@ def parse_xtrim(argv: Argv) -> Trimming:
     return trimming
 
 
-def xtrim(keys: Keyspace, argv: Argv) -> Reply:
-    trimming, stream = parse_xtrim(argv), Stream(keys, argv[1])
+@commands.write(
+    "XTRIM key MAXLEN|MINID <[=] threshold|~ threshold [LIMIT limit]>",
+    "5.0.0 frees: RW delete",
+    parse_xtrim,
+)
+def xtrim(keys: Keyspace, key: bytes, trimming: Trimming) -> Reply:
+    """Removes the oldest entries. Returns how many."""
+    stream = Stream(keys, key)
     count = _trim(stream, trimming)
     if count:
         stream.save("xtrim")
@@ -295,8 +315,10 @@ def parse_xdel(argv: Argv) -> list[int]:
     return [*map(parse_id, argv[2:])]
 
 
-def xdel(keys: Keyspace, argv: Argv) -> Reply:
-    numbers, stream = parse_xdel(argv), Stream(keys, argv[1])
+@commands.write("XDEL key id [id ...]", "5.0.0 fast frees: RW delete", parse_xdel)
+def xdel(keys: Keyspace, key: bytes, numbers: list[int]) -> Reply:
+    """Removes entries. Returns how many existed."""
+    stream = Stream(keys, key)
     deleted = stream.entries.discard(numbers)
     if deleted:
         stream.gone_count += len(deleted)
@@ -308,12 +330,19 @@ def xdel(keys: Keyspace, argv: Argv) -> Reply:
 # ---- Reading -----------------------------------------------------------------------------------
 
 
-def xlen(keys: Keyspace, argv: Argv) -> Reply:
-    return len(Stream(keys, argv[1]).entries)
+@commands.read("XLEN key", "5.0.0 fast: RO")
+def xlen(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the number of entries."""
+    return len(Stream(keys, key).entries)
 
 
+@commands.read("XRANGE key start end [COUNT count]", "5.0.0")
+@commands.read("XREVRANGE key end start [COUNT count]", "5.0.0")
 def xrange(keys: Keyspace, argv: Argv) -> Reply:
-    """XRANGE and XREVRANGE."""
+    """Returns the entries from one id to another. - is the lowest id, + the highest.
+
+    XREVRANGE: Like XRANGE, latest entry first.
+    """
     latest_first = argv[0].upper() == b"XREVRANGE"
     first, last = parse_range(*(reversed(argv[2:4]) if latest_first else argv[2:4]))
     count = None
@@ -343,15 +372,31 @@ class ReadOptions:
     group: bytes | None = None
     consumer: bytes = b""
     acknowledges: bool = False  # NOACK
-    may_wait: bool = False
+    wait_ms: int | None = None
     streams: Sequence[tuple[bytes, bytes]] = ()
+
+
+def _read_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
+    return options_of(argv[1:], {b"COUNT": 1, b"BLOCK": 1, b"GROUP": 2, b"STREAMS": len(argv)})
+
+
+def streams_of(argv: Argv) -> Argv:
+    """The keys of XREAD or XREADGROUP."""
+    rest = next((rest for option, rest in _read_options(argv) if option == b"STREAMS"), ())
+    return rest[: len(rest) // 2]
+
+
+def block_ms(argv: Argv) -> int | None:
+    """How long XREAD or XREADGROUP may wait. The last BLOCK counts. Raises BadRequestError."""
+    blocks = [b"".join(rest) for option, rest in _read_options(argv) if option == b"BLOCK"]
+    return parse_timeout_ms(blocks[-1]) if blocks else None
 
 
 def parse_xread(argv: Argv) -> ReadOptions:
     """The options of XREAD and XREADGROUP. Raises BadRequestError."""
-    options, at = ReadOptions(), 1
-    while at < len(argv):
-        at += _parse_read_option(argv, at, options)
+    options = ReadOptions()
+    for option, rest in _read_options(argv):
+        _take_read_option(argv, option, rest, options)
     if not options.streams:
         raise syntax_error()
     if _has_group(argv) and options.group is None:
@@ -363,41 +408,43 @@ def _has_group(argv: Argv) -> bool:
     return argv[0].upper() == b"XREADGROUP"
 
 
-def _parse_read_option(argv: Argv, at: int, options: ReadOptions) -> int:
-    """Take over the option that begins there; how many words it has. Raises BadRequestError."""
-    option, rest = argv[at].upper(), argv[at + 1 : at + 3]
+def _take_read_option(argv: Argv, option: bytes, rest: Argv, options: ReadOptions) -> None:
+    """Raises BadRequestError."""
     if option == b"STREAMS" and rest:
-        rest = argv[at + 1 :]
         if len(rest) % 2:
             raise BadRequestError(
                 "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
             )
         middle = len(rest) // 2
         options.streams = [*zip(rest[:middle], rest[middle:], strict=True)]
-        return 1 + len(rest)
-    if option == b"BLOCK" and rest:
-        parse_timeout_ms(rest[0])
-        options.may_wait = True
-        return 2
-    if option == b"COUNT" and rest:
+    elif option == b"BLOCK" and rest:
+        options.wait_ms = parse_timeout_ms(rest[0])
+    elif option == b"COUNT" and rest:
         options.count = max(parse_int(rest[0]), 0) or None
-        return 2
-    if option != b"NOACK" and (option != b"GROUP" or len(rest) < 2):
+    elif option != b"NOACK" and (option != b"GROUP" or len(rest) < 2):
         raise syntax_error()
-    if not _has_group(argv):
+    elif not _has_group(argv):
         raise BadRequestError(
             f"The {option.decode()} option is only supported by XREADGROUP. You called XREAD instead."
         )
-    if option == b"NOACK":
+    elif option == b"NOACK":
         options.acknowledges = True
-        return 1
-    options.group, options.consumer = rest[:2]
-    return 3
+    else:
+        options.group, options.consumer = rest
 
 
-def xread(keys: Keyspace, argv: Argv) -> Reply:
-    """It does not wait, as within MULTI."""
-    options = parse_xread(argv)
+@commands.read(
+    "XREAD [COUNT count] [BLOCK timeout-ms] STREAMS key [key ...] id [id ...]",
+    "5.0.0",
+    parse_xread,
+    more_keys=streams_of,
+    wait_ms=block_ms,
+)
+def xread(keys: Keyspace, options: ReadOptions) -> Reply:
+    """Returns the entries after an id, from several streams.
+
+    It does not wait, as within MULTI.
+    """
     asked = []
     for key, text in options.streams:
         stream = Stream(keys, key)
@@ -454,8 +501,12 @@ def parse_xsetid(argv: Argv) -> XsetidOptions:
     return options
 
 
-def xsetid(keys: Keyspace, argv: Argv) -> Reply:
-    options, stream = parse_xsetid(argv), Stream(keys, argv[1])
+@commands.write(
+    "XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]", "5.0.0 fast: RW update", parse_xsetid
+)
+def xsetid(keys: Keyspace, key: bytes, options: XsetidOptions) -> Reply:
+    """Sets the last id of a stream."""
+    stream = Stream(keys, key)
     if not stream.exists:
         raise BadRequestError("no such key")
     last = stream.last()

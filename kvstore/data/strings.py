@@ -1,9 +1,4 @@
-"""The commands on strings. Each is a function beside the parser of its options.
-
-A function gets the keyspace at the moment of the command, and the words of the request. It serves
-clients that read as well as entries of the log, and raises a KVError for a request that it can't
-fulfil. Its row in ``kvstore/commands/server_table.py`` says everything else about the command. A
-parser also runs on its own before a write reaches the log, so it sees nothing but the words.
+"""The commands on strings. See ``kvstore/data/declare.py`` for how they are declared.
 
 Replies and errors are those of Redis 7.
 """
@@ -12,9 +7,9 @@ from __future__ import annotations
 
 import decimal
 from collections.abc import Set
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.long_strings import (
     VALUE_BYTES_MAX,
@@ -35,6 +30,7 @@ from kvstore.protocol.arguments import (
     canonical_int,
     infinite_result,
     is_infinite,
+    options_of,
     parse_decimal,
     parse_int,
     parse_positive_expiry,
@@ -43,11 +39,15 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import OK, Argv, Reply, reply_size_bytes
 
+commands: Final = Commands("string")
+
 # ---- Reading -----------------------------------------------------------------------------------
 
 
-def get(keys: Keyspace, argv: Argv) -> Reply:
-    value = keys.get(argv[1])
+@commands.read("GET key", "1.0.0 fast")
+def get(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the value of a key, or null."""
+    value = keys.get(key)
     if value is None:
         keys.moment.misses += 1
         return None
@@ -63,9 +63,11 @@ def _string_or_none(keys: Keyspace, key: bytes) -> Reply:
         return None
 
 
-def mget(keys: Keyspace, argv: Argv) -> Reply:
-    keys.report_expired(argv[1:])
-    values = [_string_or_none(keys, key) for key in argv[1:]]
+@commands.read("MGET key [key ...]", "1.0.0 fast")
+def mget(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the values of several keys."""
+    keys.report_expired(names)
+    values = [_string_or_none(keys, key) for key in names]
     misses = values.count(None)
     keys.moment.misses += misses
     keys.moment.hits += len(values) - misses
@@ -75,25 +77,33 @@ def mget(keys: Keyspace, argv: Argv) -> Reply:
     return values
 
 
-def strlen(keys: Keyspace, argv: Argv) -> Reply:
-    return len(find_string(keys, argv[1]) or b"")
+@commands.read("STRLEN key", "2.2.0 fast: RO")
+def strlen(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the length of a value in bytes."""
+    return len(find_string(keys, key) or b"")
 
 
-def getrange(keys: Keyspace, argv: Argv) -> Reply:
-    """GETRANGE and SUBSTR."""
-    start, end = parse_int(argv[2]), parse_int(argv[3])
-    value = find_string(keys, argv[1]) or b""
-    if start < 0 and end < start:
+@commands.read("GETRANGE key start end", "2.4.0")
+@commands.read("SUBSTR key start end", "1.0.0")
+def getrange(keys: Keyspace, key: bytes, start: bytes, end: bytes) -> Reply:
+    """Returns the bytes of a value from start to end. -1 is the last byte.
+
+    SUBSTR: The same as GETRANGE.
+    """
+    left, right = parse_int(start), parse_int(end)
+    value = find_string(keys, key) or b""
+    if left < 0 and right < left:
         return b""
-    first, last = (position + len(value) if position < 0 else position for position in (start, end))
+    first, last = (
+        position + len(value) if position < 0 else position for position in (left, right)
+    )
     return value[max(first, 0) : max(last, 0) + 1]
 
 
 # ---- Setting -----------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class SetOptions:
+class SetOptions(NamedTuple):
     """The options of SET."""
 
     if_missing: bool = False  # NX
@@ -103,11 +113,6 @@ class SetOptions:
     keep_ttl: bool = False
     expiry: Expiry | None = None
 
-    @property
-    def is_unconditional(self) -> bool:
-        """Whether the key is set whatever it holds."""
-        return not (self.if_missing or self.if_exists or self.if_equal is not None)
-
 
 _PLAIN_SET = SetOptions()
 
@@ -116,12 +121,25 @@ def parse_set(argv: Argv) -> SetOptions:
     """The options of SET. Raises BadRequestError."""
     if len(argv) == 3:
         return _PLAIN_SET
+    if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # as most others
+        return SetOptions(expiry=parse_positive_expiry(argv[4], argv[3], b"SET"))
     flags, values = split_options(argv[3:], _SET_FLAGS, _SET_VALUED)
     return _set_options(flags, values, b"SET")
 
 
 _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
 _SET_VALUED: Final = EXPIRY_OPTIONS | {b"IFEQ"}
+
+
+def _is_blind(argv: Argv) -> bool:
+    options = parse_set(argv)
+    return not (options.if_missing or options.if_exists or options.get) and options.if_equal is None
+
+
+def set_reads(argv: Argv) -> bool:
+    """Whether the reply to a SET tells something of the old value."""
+    options = options_of(argv[3:], dict.fromkeys(_SET_VALUED, 1))
+    return any(option in (b"GET", b"IFEQ") for option, _ in options)
 
 
 def split_options(
@@ -166,12 +184,19 @@ def _holds(keys: Keyspace, value: Value | None, expected: bytes) -> bool:
     return value is not None and keys.whole(value) == expected
 
 
-def set_(keys: Keyspace, argv: Argv) -> Reply:
-    key, value = argv[1], argv[2]
-    if len(argv) == 3:
+@commands.write(
+    "SET key value [NX|XX|IFEQ old] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
+    "1.0.0 plain",
+    parse_set,
+    is_blind=_is_blind,
+    line_help=("SET key value...", "Sets a key to the rest of the line. Removes its expiry."),
+    line_rest=2,
+)
+def set_(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> Reply:
+    """Sets a key if the condition holds. Removes the key's expiry unless KEEPTTL is given."""
+    if options is _PLAIN_SET:
         keys.put(key, value)  # an old value does not matter, expired or not
         return OK
-    options = parse_set(argv)
     old_value = keys.get(key)
     if options.get:
         keys.note_look_up(key)
@@ -201,17 +226,24 @@ def parse_setex(argv: Argv) -> Expiry:
     return parse_positive_expiry(argv[2], name, name)
 
 
-def setex(keys: Keyspace, argv: Argv) -> Reply:
-    """SETEX and PSETEX."""
-    keys.put(argv[1], argv[3], keys.deadline_after(parse_setex(argv)))
-    keys.tell("expire", argv[1])
+@commands.write("SETEX key seconds value", "2.0.0 blind: OW update", parse_setex)
+@commands.write("PSETEX key milliseconds value", "2.6.0 blind: OW update", parse_setex)
+def setex(keys: Keyspace, key: bytes, value: bytes, expiry: Expiry) -> Reply:
+    """Sets a key with an expiry in seconds.
+
+    PSETEX: Sets a key with an expiry in milliseconds.
+    """
+    keys.put(key, value, keys.deadline_after(expiry))
+    keys.tell("expire", key)
     return OK
 
 
-def setnx(keys: Keyspace, argv: Argv) -> Reply:
-    if keys.get(argv[1]) is not None:
+@commands.write("SETNX key value", "1.0.0 fast: OW insert")
+def setnx(keys: Keyspace, key: bytes, value: bytes) -> Reply:
+    """Sets a key if it does not exist. Returns 1 or 0."""
+    if keys.get(key) is not None:
         return 0
-    keys.put(argv[1], argv[2])
+    keys.put(key, value)
     return 1
 
 
@@ -223,9 +255,23 @@ def parse_cas(argv: Argv) -> int:
     return version
 
 
-def cas(keys: Keyspace, argv: Argv) -> Reply:
-    """Drops the key's expiry, as SET does."""
-    key, value, expected = argv[1], argv[3], parse_cas(argv)
+@commands.write(
+    "CAS key expected-version value",
+    "kv-0.1 fast",
+    parse_cas,
+    line_help=(
+        "CAS key expected-version value...",
+        "Sets a key to the rest of the line if it still has the expected version (0: the key "
+        "does not exist). Returns the new version.",
+    ),
+    line_rest=3,
+)
+def cas(keys: Keyspace, key: bytes, value: bytes, expected: int) -> Reply:
+    """Sets a key if it still has the expected version (0: the key does not exist). Returns the new
+    version.
+
+    Drops the key's expiry, as SET does.
+    """
     version = 0 if keys.get(key) is None else keys.version(key)
     if version != expected:
         present = f"at version {version}" if version else "missing"
@@ -234,30 +280,46 @@ def cas(keys: Keyspace, argv: Argv) -> Reply:
     return keys.version(key)
 
 
-def check_mset(argv: Argv) -> None:
-    """Raises BadRequestError for a key of MSET or MSETNX without a value."""
+def pairs_of(argv: Argv) -> Argv:
+    """Keys and values in turns. Raises BadRequestError for a key without a value."""
     if len(argv) % 2 == 0:
         raise wrong_arity(argv[0].decode())
+    return argv[1:]
 
 
-def mset(keys: Keyspace, argv: Argv) -> Reply:
-    check_mset(argv)
-    for key, value in zip(argv[1::2], argv[2::2], strict=True):
+@commands.write("MSET key value [key value ...]", "1.0.1 blind: OW update", pairs_of)
+def mset(keys: Keyspace, words: Argv) -> Reply:
+    """Sets several keys at once."""
+    for key, value in zip(words[::2], words[1::2], strict=True):
         keys.put(key, value)
     return OK
 
 
-def msetnx(keys: Keyspace, argv: Argv) -> Reply:
-    """All keys or none: 0 if one of them exists."""
-    check_mset(argv)
-    if any(keys.get(key) is not None for key in argv[1::2]):
+@commands.write("MSETNX key value [key value ...]", "1.0.1: OW insert", pairs_of, level=4)
+def msetnx(keys: Keyspace, words: Argv) -> Reply:
+    """Sets several keys if none of them exists. Returns 1 or 0.
+
+    All keys or none: 0 if one of them exists.
+    """
+    if any(keys.get(key) is not None for key in words[::2]):
         return 0
-    mset(keys, argv)
+    mset(keys, words)
     return 1
 
 
-def parse_msetex(argv: Argv) -> tuple[int, SetOptions]:
-    """Where the options of MSETEX begin, and what they say. Raises BadRequestError."""
+class MsetexOptions(NamedTuple):
+    """The arguments of MSETEX."""
+
+    words: Argv  # keys and values in turns
+    options: SetOptions
+
+    @property
+    def expiry(self) -> Expiry | None:
+        return self.options.expiry
+
+
+def parse_msetex(argv: Argv) -> MsetexOptions:
+    """Raises BadRequestError."""
     count = canonical_int(argv[1])
     if count is None or count < 1:
         raise BadRequestError("invalid numkeys value")
@@ -265,16 +327,25 @@ def parse_msetex(argv: Argv) -> tuple[int, SetOptions]:
     if end > len(argv):
         raise BadRequestError("wrong number of key-value pairs")
     flags, values = split_options(argv[end:], _SET_FLAGS - {b"GET"}, EXPIRY_OPTIONS)
-    return end, _set_options(flags, values, b"MSETEX")
+    return MsetexOptions(argv[2:end], _set_options(flags, values, b"MSETEX"))
 
 
-def msetex(keys: Keyspace, argv: Argv) -> Reply:
-    """All keys or none: 0 if the condition does not hold."""
-    end, options = parse_msetex(argv)
-    are_there = {keys.get(key) is not None for key in argv[2:end:2]}
+@commands.write(
+    "MSETEX numkeys key value [key value ...] [NX|XX] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
+    "8.4.0: OW update",
+    parse_msetex,
+    level=6,
+)
+def msetex(keys: Keyspace, asked: MsetexOptions) -> Reply:
+    """Sets several keys with one expiry, if none (NX) or all (XX) of them exist. Returns 1 or 0.
+
+    All keys or none: 0 if the condition does not hold.
+    """
+    words, options = asked
+    are_there = {keys.get(key) is not None for key in words[::2]}
     if are_there & ({True} if options.if_missing else {False} if options.if_exists else set()):
         return 0
-    for key, value in zip(argv[2:end:2], argv[3:end:2], strict=True):
+    for key, value in zip(words[::2], words[1::2], strict=True):
         _put(keys, key, value, options)
     return 1
 
@@ -282,16 +353,20 @@ def msetex(keys: Keyspace, argv: Argv) -> Reply:
 # ---- Replacing ---------------------------------------------------------------------------------
 
 
-def getset(keys: Keyspace, argv: Argv) -> Reply:
-    old_value = as_reply(keys, keys.get(argv[1]))
-    keys.put(argv[1], argv[2])
+@commands.write("GETSET key value", "1.0.0 fast")
+def getset(keys: Keyspace, key: bytes, value: bytes) -> Reply:
+    """Sets a key. Returns its old value."""
+    old_value = as_reply(keys, keys.get(key))
+    keys.put(key, value)
     return old_value
 
 
-def getdel(keys: Keyspace, argv: Argv) -> Reply:
-    old_value = as_reply(keys, keys.get(argv[1]))
+@commands.write("GETDEL key", "6.2.0 fast frees: RW access delete")
+def getdel(keys: Keyspace, key: bytes) -> Reply:
+    """Deletes a key. Returns its value."""
+    old_value = as_reply(keys, keys.get(key))
     if old_value is not None:
-        keys.delete(argv[1])
+        keys.delete(key)
     return old_value
 
 
@@ -310,8 +385,15 @@ def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:
     return options[0], argv[3]
 
 
-def getex(keys: Keyspace, argv: Argv) -> Reply:
-    key, option = argv[1], parse_getex(argv)
+@commands.write(
+    "GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]",
+    "6.2.0 fast frees plain",
+    parse_getex,
+    names_unix_time=lambda argv: len(argv) == 4 and argv[2].upper().endswith(b"AT"),
+    level=4,
+)
+def getex(keys: Keyspace, key: bytes, option: tuple[bytes, bytes] | None) -> Reply:
+    """Returns the value of a key, and sets or removes its expiry."""
     value = keys.get(key)
     if value is None or option is None:
         return as_reply(keys, value)
@@ -325,13 +407,14 @@ def getex(keys: Keyspace, argv: Argv) -> Reply:
     return reply
 
 
-def append(keys: Keyspace, argv: Argv) -> Reply:
-    key, suffix = argv[1], argv[2]
-    value = edit_string(keys, key)
-    require_length(len(value) + len(suffix))
-    value.extend(suffix)
-    save_string(keys, key, value, "append")
-    return len(value)
+@commands.write("APPEND key value", "2.0.0 fast: RW insert")
+def append(keys: Keyspace, key: bytes, value: bytes) -> Reply:
+    """Appends to a value. Returns its new length."""
+    string = edit_string(keys, key)
+    require_length(len(string) + len(value))
+    string.extend(value)
+    save_string(keys, key, string, "append")
+    return len(string)
 
 
 def parse_setrange(argv: Argv) -> int:
@@ -342,18 +425,21 @@ def parse_setrange(argv: Argv) -> int:
     return offset
 
 
-def setrange(keys: Keyspace, argv: Argv) -> Reply:
-    """Bytes between the old end and the offset become zeros."""
-    key, offset, part = argv[1], parse_setrange(argv), argv[3]
-    value = edit_string(keys, key)
-    if not part:
-        return len(value)
-    end = offset + len(part)
+@commands.write("SETRANGE key offset value", "2.2.0: RW update", parse_setrange, level=4)
+def setrange(keys: Keyspace, key: bytes, value: bytes, offset: int) -> Reply:
+    """Overwrites a part of a value. Returns its new length.
+
+    Bytes between the old end and the offset become zeros.
+    """
+    string = edit_string(keys, key)
+    if not value:
+        return len(string)
+    end = offset + len(value)
     require_length(end)
-    value.extend(bytes(max(0, offset - len(value))))
-    value[offset:end] = part
-    save_string(keys, key, value, "setrange")
-    return len(value)
+    string.extend(bytes(max(0, offset - len(string))))
+    string[offset:end] = value
+    save_string(keys, key, string, "setrange")
+    return len(string)
 
 
 def parse_increment(argv: Argv) -> int:
@@ -366,9 +452,17 @@ def parse_increment(argv: Argv) -> int:
     return -amount
 
 
-def increment(keys: Keyspace, argv: Argv) -> Reply:
-    """INCR, DECR, INCRBY and DECRBY."""
-    key, amount = argv[1], parse_increment(argv)
+@commands.write("INCR key", "1.0.0 fast plain", parse_increment)
+@commands.write("DECR key", "1.0.0 fast plain", parse_increment)
+@commands.write("INCRBY key increment", "1.0.0 fast numbers", parse_increment)
+@commands.write("DECRBY key decrement", "1.0.0 fast numbers", parse_increment)
+def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
+    """Adds 1 to an integer. Returns the result.
+
+    DECR: Subtracts 1 from an integer. Returns the result.
+    INCRBY: Adds to an integer. Returns the result.
+    DECRBY: Subtracts from an integer. Returns the result.
+    """
     old_value = find_string(keys, key)
     number = amount
     if old_value is not None:  # a string in blocks is too long for a number
@@ -399,8 +493,9 @@ def parse_float_increment(argv: Argv) -> decimal.Decimal:
     return decimal.Decimal("inf") if is_infinite(argv[2]) else parse_decimal(argv[2])
 
 
-def increment_by_float(keys: Keyspace, argv: Argv) -> Reply:
-    key, amount = argv[1], parse_float_increment(argv)
+@commands.write("INCRBYFLOAT key increment", "2.6.0 fast", parse_float_increment, level=4)
+def increment_by_float(keys: Keyspace, key: bytes, amount: decimal.Decimal) -> Reply:
+    """Adds to a number that can have a fraction. Returns the result."""
     old_value = find_string(keys, key)
     if old_value is None:
         old_value = b"0"

@@ -10,14 +10,18 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvstore.data import hashes, lists, sets, sorted_sets, streams
+from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.long_strings import as_reply
 from kvstore.data.value_types import EXPIRING_HASH, HASH, LIST, SET, SORTED_SET, STREAM
-from kvstore.protocol.replies import Argv, Double, Reply
+from kvstore.protocol.replies import Double, Reply
+
+commands: Final = Commands("string")
 
 
-def gets(keys: Keyspace, argv: Argv) -> Reply:
-    key = argv[1]
+@commands.read("GETS key", "kv-0.1 fast")
+def gets(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the value of a key, of any type, with its version; or null."""
     value = keys.get(key)
     read = _READERS.get(value[0]) if isinstance(value, str) else None
     reply = as_reply(keys, value) if read is None else read(keys, key)
@@ -31,12 +35,9 @@ def _scores(keys: Keyspace, key: bytes) -> Reply:
 
 # By the letter of the type.
 _READERS: Final[Mapping[str, Callable[[Keyspace, bytes], Reply]]] = {
-    **dict.fromkeys(
-        (HASH.letter, EXPIRING_HASH.letter),
-        lambda keys, key: hashes.hgetall(keys, (b"HGETALL", key)),
-    ),
-    LIST.letter: lambda keys, key: lists.lrange(keys, (b"LRANGE", key, b"0", b"-1")),
-    SET.letter: lambda keys, key: sets.smembers(keys, (b"SMEMBERS", key)),
+    **dict.fromkeys((HASH.letter, EXPIRING_HASH.letter), hashes.hgetall),
+    LIST.letter: lambda keys, key: lists.lrange(keys, key, (0, -1)),
+    SET.letter: sets.smembers,
     SORTED_SET.letter: _scores,
     STREAM.letter: lambda keys, key: streams.xrange(keys, (b"XRANGE", key, b"-", b"+")),
 }

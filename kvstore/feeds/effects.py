@@ -203,10 +203,10 @@ def _names_of_fields(argv: Argv) -> Sequence[bytes]:
         case b"HSETEX":
             return [name for name, _ in parse_hsetex(argv).pairs]
         case b"HGETEX":
-            return parse_hgetex(argv)[2]
+            return parse_hgetex(argv).names
         case b"HGETDEL" | b"HPERSIST":
             return parse_names(argv)
-    return parse_hexpire(argv)[1]
+    return parse_hexpire(argv).names
 
 
 def _fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:

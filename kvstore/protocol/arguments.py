@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Final, NamedTuple
@@ -216,6 +216,11 @@ def parse_wait_ms(text: bytes) -> int:
     return math.ceil(1000 * seconds)
 
 
+def check_timeout(argv: Argv) -> None:
+    """For a request that ends with one. Raises BadRequestError."""
+    parse_wait_ms(argv[-1])
+
+
 class MultiPop(NamedTuple):
     """The arguments of LMPOP, ZMPOP and their blocking kin."""
 
@@ -253,6 +258,20 @@ def parse_database(text: bytes) -> int:
     if not 0 <= number < DATABASES_MAX:
         raise NoDatabaseError
     return number
+
+
+def options_of(words: Argv, widths: Mapping[bytes, int]) -> Iterator[tuple[bytes, Argv]]:
+    """Each option in capitals, with as many words behind it as ``widths`` says, if there are so many.
+
+    A key, a group or a member may have the name of an option. So whoever needs one option goes through
+    all of them, as the parser does, and never looks for a word.
+    """
+    at = 0
+    while at < len(words):
+        option = words[at].upper()
+        end = at + 1 + widths.get(option, 0)
+        yield option, words[at + 1 : end]
+        at = end
 
 
 def syntax_error() -> BadRequestError:
@@ -335,14 +354,6 @@ _UNITS: Final = {
     **dict.fromkeys((b"PXAT", b"PEXPIREAT", b"HPEXPIREAT"), (1, True)),
 }
 EXPIRY_OPTIONS: Final = frozenset((b"EX", b"PX", b"EXAT", b"PXAT"))
-UNIX_TIME_WORDS: Final = frozenset(
-    # A dump may hold such moments.
-    {
-        b"RESTORE",
-        b"RESTORE-ASKING",
-        *(word for word, (_, is_absolute) in _UNITS.items() if is_absolute),
-    }
-)
 # Redis refuses a time to live if now + ttl > 2^63-1. This bound (146 million years) does without
 # the clock: the answer is known before the log, and is the same on every node.
 _TTL_MS_MAX: Final = 2**62

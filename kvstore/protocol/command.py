@@ -1,11 +1,15 @@
-"""A row of the command table."""
+"""A row of the command table.
+
+Commands on keys get theirs from ``kvstore/data/declare.py``, the others in ``kvstore/commands/server_table.py``.
+"""
 
 from __future__ import annotations
 
-import re
+from collections.abc import Callable
 from copy import copy
-from functools import cached_property
 from typing import Final
+
+from kvstore.protocol.replies import Argv
 
 # Where the keys are in a request: first, last, step. A last one of -1 is the end, a first one of 0
 # means that there are none. All three are Redis' numbers.
@@ -13,32 +17,13 @@ KeyPositions = tuple[int, int, int]
 NONE: Final[KeyPositions] = (0, 0, 0)
 ONE: Final[KeyPositions] = (1, 1, 1)
 ALL: Final[KeyPositions] = (1, -1, 1)
-PAIRS: Final[KeyPositions] = (1, -1, 2)
-TWO: Final[KeyPositions] = (1, 2, 1)
-SECOND_WORD: Final[KeyPositions] = (2, 2, 1)
-BUT_LAST: Final[KeyPositions] = (1, -2, 1)
-FROM_SECOND_WORD: Final[KeyPositions] = (2, -1, 1)
-
-# In a usage: the name with the arguments that are always there, and an option with its own.
-_ARGUMENTS: Final = re.compile(r"\S+(?: [a-z][\w-]*)*")
-_OPTION: Final = re.compile(r"\b([A-Z]+)((?: [a-z][\w-]*)*)")
 
 
 class Command:
-    """One row of the table.
+    """What is known of a command, but for the function that does it.
 
     ``arity`` counts the words of a request with the name; a negative one is the least number
     (Redis' convention). ``since`` is the version of Redis, or ours, that brought the command.
-
-    ``plain_words`` is the number of words with which a request has nothing left to check: no option,
-    number or time. Most requests are like that, and take a shorter way. 0: as ``arity`` says, unless
-    there is more to check.
-
-    ``more_keys`` says where other keys are: behind the word that is their number (``numkeys 1``, or
-    ``numpairs 1`` if each has a value), behind STREAMS, or behind STORE.
-
-    ``writes_with`` has the options of which a write needs one. A request without them only reads. It has
-    the row ``of_reading``.
 
     ``uses`` says in Redis' words what is done with the first key, and with the others after a comma.
 
@@ -49,12 +34,18 @@ class Command:
 
     Others see so many words of a request: ``shown_words``. A password may stand behind them.
 
-    ``usage`` is more than a text for people: by its capitals, ``options_of`` finds the options of a request,
-    and so the keys behind them.
-
     In the line language some commands take the rest of a line as it is, after ``line_rest`` words.
 
     Until all members have reached ``level``, nobody may use the command (see ``kvstore/version.py``).
+
+    These are functions of the words of a request:
+    ``check``       raises BadRequestError or TooLargeError for each mistake that needs no state
+    ``more_keys``   the keys that have no fixed place. As in Redis, wrong numbers do not hide them
+    ``only_reads``  whether it lacks the options with which the command writes: it has the row ``of_reading``
+    ``wait_ms``     how long it may wait for an element; 0: without end; None: it does not wait
+    ``is_blind``    whether the flag ``blind`` holds for it
+    ``names_unix_time``  whether it names the moment when something expires, rather than its time to live
+    ``level_of``    the level that it needs, if that is not ``level`` for all
 
     Flags:
     ``write``     goes through the log
@@ -65,9 +56,11 @@ class Command:
     ``copies``    gives out what all keys hold, so only users who may read all of them can send it
     ``script``    runs a script, whose writes go through the log
     ``blind``     is a write whose reply is always OK
+    ``plain``     passes ``check`` if it has as few words as there can be: then it takes a shorter way
+    ``numbers``   takes that way as well, after ``check``. Neither is for what can wait or names Unix time
     ``frees``     is allowed while memory or disk is short; a client may need a session to delete in
     ``sorted``    needs the keys in order, which takes long to make
-    ``blocking``  can wait in Redis
+    ``blocking``  can wait: it has ``wait_ms``
     ``noscript``  is nothing for scripts
     ``primary``   publishes: it is answered by the primary alone, though not from the store
     ``subscribes``  is answered by pushes
@@ -90,9 +83,13 @@ class Command:
         since: str,
         summary: str,
         *,
-        plain_words: int = 0,
-        more_keys: str = "",
-        writes_with: str = "",
+        check: Callable[[Argv], object] | None = None,
+        more_keys: Callable[[Argv], Argv] | None = None,
+        only_reads: Callable[[Argv], bool] | None = None,
+        wait_ms: Callable[[Argv], int | None] | None = None,
+        is_blind: Callable[[Argv], bool] | None = None,
+        names_unix_time: Callable[[Argv], bool] | None = None,
+        level_of: Callable[[Argv], int] | None = None,
         uses: str = "",
         also: str = "",
         subcommands: str = "",
@@ -108,14 +105,18 @@ class Command:
         self.group = group
         self.usage = usage
         self.arity = arity
-        self.flags = frozenset(flags.split())
+        self.flags = frozenset(flags.split() + ["blocking"] * bool(wait_ms))
         self.first_key, self.last_key, self.key_step = key_positions
         self.since = since
         self.summary = summary
-        self.plain_words = plain_words
+        self.check = check
         self.more_keys = more_keys
+        self.only_reads = only_reads
+        self.wait_ms = wait_ms
+        self.is_blind = is_blind
+        self.names_unix_time = names_unix_time
+        self.level_of = level_of
         self.names_one_key = key_positions == ONE and not more_keys
-        self.writes_with = frozenset(writes_with.encode().split())
         self.uses = tuple(uses.split(", ")) if uses else ()
         self.also = frozenset(also.split())
         self.subcommands = tuple(subcommands.split())
@@ -129,20 +130,8 @@ class Command:
         self.is_brief_read = "read" in self.flags and not self.flags.isdisjoint({"fast", "brief"})
         self.is_for_store = bool(self.flags & {"read", "write", "script"})
         self.of_reading = self.of_node = self
-        if writes_with:
+        if only_reads:
             self.of_reading = copy(self)
             self.of_reading.flags = self.flags - {"write"} | {"read"}
         if node_subcommands:
             self.of_node = Command(group, usage, arity, "", NONE, since, summary)
-
-    @cached_property
-    def options(self) -> tuple[int, dict[bytes, int]]:
-        """The place where the options begin, and how many words follow each, as ``usage`` says.
-
-        This is no help for a request that has to say how many keys it names.
-        """
-        arguments = _ARGUMENTS.match(self.usage)
-        assert arguments
-        rest = self.usage[arguments.end() :]
-        words = {word.encode(): len(its.split()) for word, its in _OPTION.findall(rest)}
-        return len(arguments[0].split()), words

@@ -1,6 +1,6 @@
 """Which function does a command that is not about keys.
 
-``kvstore/commands/dispatch.py`` says the same for the commands on keys.
+Their rows are in ``kvstore/commands/server_table.py``.
 """
 
 from __future__ import annotations

@@ -39,15 +39,11 @@ def newer_program(directory: Path) -> Path:
             (r'VERSION: Final = "[^"]*"', 'VERSION: Final = "9.9"'),
             (rf"level={PROGRAM.level},", f"level={level},"),
         ],
-        "kvstore/commands/server_table.py": [
+        "kvstore/data/strings.py": [
             (
-                r'    _string\("APPEND key value"',
-                '    _string("APPENDIX key value", 3, "write", ONE, "9", "",\n'
-                rf"            level={level}),\n\g<0>",
+                r'@commands.write\("APPEND key value"',
+                rf'@commands.write("APPENDIX key value", "9", level={level})\n\g<0>',
             ),
-        ],
-        "kvstore/commands/dispatch.py": [
-            (r'    "APPEND": strings.append,', r'\g<0> "APPENDIX": strings.append,')
         ],
     }
     for name, changes in edits.items():

@@ -1235,8 +1235,8 @@ MUTANTS: Final = (
     Mutant(
         "names-taken-for-options",
         "a key or a group that is called like an option leads to keys that the request does not touch",
-        "kvstore/commands/registry.py",
-        "        at += 1 + followers.get(word, 0)\n",
+        "kvstore/protocol/arguments.py",
+        "        at = end\n",
         "        at += 1\n",
         "tests/kvstore/test_users.py::test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_same",
     ),

@@ -6,8 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from kvstore.commands.registry import COMMANDS, required_level
-from kvstore.commands.server_table import INTERNAL_TABLE
+from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_level
 from kvstore.protocol.command import Command
 
 LEVEL: Final = 6

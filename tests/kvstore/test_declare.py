@@ -1,0 +1,187 @@
+"""What follows from the declaration of a command."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.commands.registry import keys_of, lookup, names_unix_time, only_reads, wait_ms
+from kvstore.data.declare import Commands
+from kvstore.data.keyspace import Keyspace
+from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.protocol.replies import OK, Argv, Reply
+from kvstore.state.store import KeyValueStore
+from tests.support.cluster import SHORT_TIMERS, Cluster
+from tests.support.program import ROOT, copy_program, run_program
+
+
+def words(line: str) -> Argv:
+    return line.encode().split()
+
+
+@pytest.mark.parametrize(
+    ("usage", "arity", "request_", "keys"),
+    [
+        ("X", 1, "X", ""),
+        ("X key field", 3, "X a b", "a"),
+        ("X source destination member", 4, "X a b c", "a b"),
+        ("X key [key ...]", -2, "X a b c", "a b c"),
+        ("X key [key ...] timeout", -3, "X a b 1", "a b"),
+        ("X key value [key value ...]", -3, "X a 1 b 2", "a b"),
+        ("X subcommand [key]", -2, "X GET a", "a"),
+        ("X destination numkeys key [key ...] [LIMIT n]", -4, "X a 2 b c LIMIT 1", "a b c"),
+        ("X numkeys key value [key value ...] [NX]", -4, "X 2 a 1 b 2 NX", "a b"),
+        ("X key <ONE a|TWO a b> [MORE]", -4, "X a ONE 1", "a"),
+    ],
+)
+def test_usage_gives_the_number_of_words_and_the_keys(
+    usage: str, arity: int, request_: str, keys: str
+) -> None:
+    commands = Commands("string")
+
+    commands.read(usage, "1.0.0")(lambda keys, argv: None)
+
+    ((row, _),) = commands.declared
+    assert (row.arity, keys_of(row, words(request_))) == (arity, words(keys))
+
+
+def test_function_gets_words_by_their_names_then_the_rest_then_what_is_parsed() -> None:
+    commands = Commands("string")
+
+    @commands.read("X key skipped new-key member [member ...]", "1.0.0", len)
+    def function(keys: Keyspace, key: bytes, new_key: bytes, rest: Argv, count: int) -> Reply:
+        return [key, new_key, rest, count]
+
+    ((_, do),) = commands.declared
+    assert do(KeyValueStore().keys, words("X a b c d e")) == [b"a", b"c", [b"d", b"e"], 6]
+
+
+@pytest.mark.parametrize("usage", ["X key field", "X key field [field ...]"])
+def test_parameter_that_the_usage_lacks_is_named(usage: str) -> None:
+    with pytest.raises(TypeError, match="no word for the parameter 'feild'"):
+
+        @Commands("hash").read(usage, "1.0.0")
+        def function(keys: Keyspace, key: bytes, feild: bytes) -> Reply:
+            return None
+
+
+def test_commands_of_one_function_keep_their_order_and_each_has_its_summary() -> None:
+    commands = Commands("string", level=6)
+
+    @commands.write("A key", "1.0.0")
+    @commands.write("B key", "1.0.0", level=7)
+    @commands.read("C key", "1.0.0")
+    def function(keys: Keyspace, key: bytes) -> Reply:
+        """Does this,
+        and that.
+
+        B: The same.
+        C: Almost
+        the same.
+
+        For readers of the code.
+        """
+        return None
+
+    assert [(row.name, row.level, row.summary) for row, _ in commands.declared] == [
+        ("A", 6, "Does this, and that."),
+        ("B", 7, "The same."),
+        ("C", 1, "Almost the same."),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "keys"),
+    [
+        ("GEORADIUS a longitude latitude radius M STORE b", "a b"),
+        ("GEORADIUS a 1 1 1 M STORE b STOREDIST store", "a store"),
+        ("GEORADIUS store 1 1 1 M COUNT store", "store"),
+        ("GEORADIUSBYMEMBER a store 1 M STORE b", "a b"),
+        ("SORT a LIMIT x store STORE b", "a b"),
+        ("SORT store BY store DESC", "store"),
+        ("XREADGROUP GROUP streams streams COUNT x STREAMS a b > >", "a b"),
+    ],
+)
+def test_keys_are_found_although_numbers_are_wrong_or_names_are_those_of_options(
+    line: str, keys: str
+) -> None:
+    """People ask ACL DRYRUN with such words."""
+    row = lookup(words(line))
+
+    assert keys_of(row, words(line)) == words(keys)
+    assert only_reads(row, words(line)) == (len(words(keys)) == 1)
+
+
+@pytest.mark.parametrize(
+    ("line", "ms"),
+    [
+        *(("BLPOP a b 1.5", 1500), ("BLMPOP 2 1 a LEFT", 2000), ("LPOP a", None)),
+        *(("XREAD STREAMS block 0", None), ("XREAD BLOCK 1 BLOCK 7 STREAMS a 0", 7)),
+    ],
+)
+def test_request_says_how_long_it_may_wait(line: str, ms: int | None) -> None:
+    assert wait_ms(words(line)) == ms
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("SET k exat EX{} 9", "GETEX k px{} 9", "INCREX k EX{} 9", "pexpire{} k 9 NX"),
+        *("MSETEX 4 a 1 b 2 c 3 d 4 EX{} 9 NX", "HEXPIRE{} k 9 FIELDS 1 exat"),
+        *(
+            "HGETEX k EX{} 9 FIELDS 1 f",
+            "HSETEX k FIELDS 1 f v PX{} 9",
+            "SESSION DO 1 1 1 EXPIRE{} k 9",
+        ),
+    ],
+)
+def test_request_says_whether_it_names_unix_time(line: str) -> None:
+    assert [names_unix_time(words(line.format(at))) for at in ("", "AT")] == [False, True]
+
+
+@pytest.mark.slow
+def test_commands_without_docstrings_still_load() -> None:
+    run_program(
+        [sys.executable, "-B", "-OO", "-c", "import kvstore.commands.dispatch"], ROOT, os.environ
+    )
+
+
+@pytest.mark.cluster
+def test_command_of_the_guide_when_added_to_one_file_then_is_everywhere(tmp_path: Path) -> None:
+    guide = (ROOT / "docs" / "TESTING_GUIDE.md").read_text(encoding="utf-8")
+    (code,) = re.findall(r"```python\n(@commands.*?)```", guide, re.DOTALL)
+    with (copy_program(tmp_path) / "kvstore/data/hashes.py").open("a", encoding="utf-8") as file:
+        file.write(code)
+    script = "return redis.call('HSWAP', KEYS[1], 'a', 'b')"
+
+    with (
+        Cluster(*SHORT_TIMERS, server_script=tmp_path / SERVER_SCRIPT.name) as cluster,
+        cluster.resp(cluster.secondaries()[0]) as client,
+        cluster.resp(cluster.primary()) as feed,
+    ):
+
+        def ask(line: str) -> Any:
+            return client.ask(*line.split())
+
+        ask("HSET h a 1 b 2")
+        feed.ask("FOLLOW", "h")
+        assert ask("HSWAP h a b") == 1
+        assert "b'h', b'hash'" in str(next(feed.replies()))
+        assert [ask("MULTI"), ask("HSWAP h a b"), ask("EXEC")] == [OK, "QUEUED", [1]]
+        assert client.ask("EVAL", script, "1", "h") == 1
+        assert ask("HGET h a") == b"2"
+        assert "Swaps the values" in str(ask("HELP HSWAP")) + str(ask("COMMAND DOCS HSWAP"))
+        ask("ACL SETUSER ann on +@hash ~a* %R~h")
+        assert ask("ACL DRYRUN ann HSWAP a a b") == OK
+        assert "permissions" in str(ask("ACL DRYRUN ann HSWAP h a b"))
+        cluster.in_step()
+    (tmp_path / "tables.py").write_bytes((ROOT / "docs" / "tables.py").read_bytes())
+    show = "import tables; print(tables._commands())"
+    assert "`HSWAP key field other` | Swaps" in run_program(
+        [sys.executable, "-c", show], tmp_path, os.environ
+    )
