@@ -1658,7 +1658,7 @@ MUTANTS: Final = (
         "kvstore/commands/registry.py",
         "    return command.level\n",
         "    return 1\n",
-        seed=8,
+        seed=46,
     ),
     Mutant(
         "level-of-a-state-not-checked",
