@@ -204,10 +204,14 @@ class Keyspace:
             return None
         return value
 
-    def strings(self, names: Sequence[bytes]) -> Sequence[bytes | None] | None:
-        """What GET answers for each of these. None: each has to be looked at by itself."""
-        if self._deadlines and not self._deadlines.keys().isdisjoint(names):
-            return None
+    def strings(self, names: Sequence[bytes], now_ms: int) -> Sequence[bytes | None] | None:
+        """What GET answers for each of these at that time. None: one has expired, or is no short string."""
+        if self._deadlines:
+            deadlines = [*filter(None, map(self._deadlines.get, names))]
+            # Those in Unix time are below 0, so they are looked at one by one.
+            is_near = min(deadlines, default=now_ms + 1) <= now_ms
+            if is_near and min(map(self.moment.deadline_ms, deadlines)) <= now_ms:
+                return None
         found: list[Any] = [*map(self._values.get, names)]
         if str in map(type, found):
             return None

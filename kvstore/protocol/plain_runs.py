@@ -109,6 +109,16 @@ def plain_sets(data: bytes, parts: list[bytes]) -> PlainSets | None:
 
 
 def _plain_gets(parts: list[bytes]) -> PlainGets | None:
+    if len(parts) == GET_PARTS + 1:
+        _, name_header, name, key_header, key, rest = parts
+        if (
+            name in _GET
+            and name_header == b"$3"
+            and not rest
+            and key_header == BULK_HEADER.get(len(key))
+        ):
+            return PlainGets([name], [key])
+        return None
     names, keys = parts[2::GET_PARTS], parts[4::GET_PARTS]
     if (
         _are_requests(parts, GET_PARTS, b"*2")

@@ -43,7 +43,7 @@ from kvstore.protocol.parser import (
     skip_blanks,
     unescape,
 )
-from kvstore.protocol.plain_runs import BULK_HEADER, GET_PARTS, plain_run
+from kvstore.protocol.plain_runs import BULK_HEADER, plain_run
 from kvstore.protocol.replies import (
     OK,
     Double,
@@ -204,7 +204,7 @@ def scan_whole(buffer: bytes) -> Sequence[list[bytes]]:
     parts = buffer.split(_CRLF)
     if parts[-1]:
         return []  # the last request is not all there
-    if len(parts) > GET_PARTS + 1 and (run := plain_run(buffer, parts)) is not None:
+    if (run := plain_run(buffer, parts)) is not None:
         return run
     requests: list[list[bytes]] = []
     return requests if _scan_short(parts, requests) == len(parts) - 1 else []

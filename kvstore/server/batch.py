@@ -256,6 +256,9 @@ def _give_back(requests: Sequence[Request]) -> None:
 
 
 def _answer(request: Request) -> None:
+    if request.is_plain and request.source is not None:
+        request.source.reply(request.run, request.results)
+        return
     if request.error is not None:
         ending.refused(request.client, request.refused(), request.error)
     _source(request).reply(request.sent(), request.replies())

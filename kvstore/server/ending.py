@@ -19,7 +19,6 @@ from kvstore.commands.used_keys import note_run
 from kvstore.data.key_uses import KeyUses
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.parser import Item
-from kvstore.protocol.plain_runs import PLAIN, PlainSets
 from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
 from kvstore.server.admission import has_wrong_arguments
 from kvstore.server.encoding import as_told
@@ -43,8 +42,52 @@ def ended(
     if not requests:
         return
     is_job = requests[0].way == "script"  # whose time is taken elsewhere: ``ScriptCalls.note_time``
-    if any(request.members for request in requests):
-        requests = [*_members(requests)]
+    reads_count, writes_count, others = _note_plain(service, requests)
+    if others:
+        if any(request.members for request in others):
+            others = [*_members(others)]
+            requests = [*(each for each in requests if each.is_plain), *others]
+        reads, writes = _note_others(service, others)
+        reads_count, writes_count = reads_count + reads, writes_count + writes
+    if writes_count and not is_job:
+        service.statistics.note_writes(writes_count, requests[0].run[0], began_s, last_index)
+    if reads_count and not is_job:
+        service.statistics.reads.note(time.monotonic() - began_s, reads_count)
+    if last_index and service.machine.slow_log.unclaimed:
+        whose = ((each.run, each.client.link.address, each.client.name) for each in requests)
+        service.machine.slow_log.claim(last_index, whose)
+    if service.feeds.monitors:
+        _show(requests)
+
+
+def _note_plain(service: Service, requests: Sequence[Request]) -> tuple[int, int, list[Request]]:
+    """Note those that are plain, all at once. Returns how many reads and writes they are, and the others."""
+    uses, others = service.machine.uses, []
+    used: defaultdict[int, list[bytes]] = defaultdict(list)
+    reads_count = writes_count = 0
+    for request in requests:
+        if not request.is_plain:
+            others.append(request)
+            continue
+        if request.way == "read":
+            reads_count += request.size
+        else:
+            writes_count += request.size
+            if not uses.counts:
+                continue  # the versions of their keys tell when they were used
+        if request.client.touches:
+            used[request.database] += request.run.keys  # type: ignore[attr-defined]
+    for database, keys in used.items():
+        uses.note(database, keys)
+    if reads_count:
+        service.statistics.note_done("GET", reads_count)
+    if writes_count:
+        service.statistics.note_done("SET", writes_count)
+    return reads_count, writes_count, others
+
+
+def _note_others(service: Service, requests: Sequence[Request]) -> tuple[int, int]:
+    """The same for any requests."""
     reads_count = writes_count = 0
     words: list[bytes] = []  # with which requests without an error begin
     for request in requests:
@@ -57,16 +100,8 @@ def ended(
     counts = Counter(words) if len(words) > 1 else dict.fromkeys(words, 1)  # half as long for one
     for word, count in counts.items():
         service.statistics.note_done(registry.name_of(word), count)
-    if writes_count and not is_job:
-        service.statistics.note_writes(writes_count, requests[0].run[0], began_s, last_index)
-    if reads_count and not is_job:
-        service.statistics.reads.note(time.monotonic() - began_s, reads_count)
     _note_uses(service.machine.uses, requests)
-    if last_index and service.machine.slow_log.unclaimed:
-        whose = ((each.run, each.client.link.address, each.client.name) for each in requests)
-        service.machine.slow_log.claim(last_index, whose)
-    if service.feeds.monitors:
-        _show(requests)
+    return reads_count, writes_count
 
 
 def _show(requests: Iterable[Request]) -> None:
@@ -90,9 +125,6 @@ def _members(requests: Iterable[Request]) -> Iterator[Request]:
 def _count_results(request: Request, words: list[bytes]) -> None:
     """Add the first words of those without an error, and count the others."""
     run, results = request.run, request.results
-    if type(run) in PLAIN and {type(reply) for reply, _ in results} <= _FINE:
-        request.client.service.statistics.note_done(run.name, len(results))  # type: ignore[attr-defined]
-        return
     for argv, result in zip(run, results, strict=False):  # those without a result end later
         reply = result[0]
         is_fine = type(reply) in _FINE
@@ -107,12 +139,10 @@ def _count_results(request: Request, words: list[bytes]) -> None:
 
 
 def _note_uses(uses: KeyUses, requests: Sequence[Request]) -> None:
-    """Note which keys were used: for all requests at once, but for plain ones in columns."""
+    """Note which keys were used, for all requests at once."""
     together: defaultdict[int, list[Argv]] = defaultdict(list)
     for request in requests:
         run = request.run
-        if type(run) is PlainSets and not uses.counts:
-            continue  # the versions of their keys tell it
         if type(run) is list and type(request) is Request and request.client.touches:
             if request.way != "script":  # those tell theirs themselves
                 together[request.database] += run[: len(request.results)]

@@ -55,7 +55,7 @@ class Request:
 
     __slots__ = (
         *("client", "database", "delivery", "error", "results", "run", "size", "source"),
-        *("was_shown", "way"),
+        *("is_plain", "was_shown", "way"),
     )
     watched: Watched = MappingProxyType({})  # keys that must not have changed since these versions
     reads_count = calls_count = 0  # that stand between writes
@@ -73,6 +73,7 @@ class Request:
         self.size = len(run)  # how many commands of the log it is, and results it gets
         self.results: Sequence[Result] = ()  # of the first ones; the others are yet to be done
         self.error: KVError | None = None  # why nothing was done
+        self.is_plain = False  # whether it is in columns, and all have ended without an error
         self.was_shown = False  # to clients that monitor
         self.delivery: Delivery | None = None  # of an element for which it has waited
 

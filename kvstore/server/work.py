@@ -12,26 +12,28 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
+from itertools import repeat
 from typing import Final
 
 from kvstore.data.moment import ExpiredKeysError
 from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.feeds.blocked_clients import BlockedClient
 from kvstore.protocol.plain_runs import PlainGets, PlainSets
-from kvstore.protocol.replies import Argv
+from kvstore.protocol.replies import OK, Argv
 from kvstore.scripts.job import Job, OnDone, Outcome, StepFailedError
 from kvstore.server.admission import admit
 from kvstore.server.request import Request
 from kvstore.service.service import Service
 from kvstore.state.payload import Write
 from kvstore.state.state_machine import results_of, were_stopped
-from kvstore.state.store import Result
+from kvstore.state.store import KeyValueStore, Result
 from raft.errors import RaftError
 from raft.waiting import Pending
 
 # Reads that came together share one look at the store for about this long. Then others have their turn.
 READS_S_MAX: Final = 0.05
 PLAIN_S_MAX: Final = 0.001  # that a plain GET takes: nobody has to time it
+GETS_TOGETHER: Final = 4096  # from so many keys on, a look-up takes no more: some 2 ms worth
 
 # ---- Writes --------------------------------------------------------------------------------------
 
@@ -60,11 +62,15 @@ def propose(
 def written(requests: Sequence[Request], pending: Pending) -> Sequence[Request]:
     """Give each request its results. Returns those that are done: there may be no writes for a moment."""
     results = results_of(pending, sum(request.size for request in requests))
+    are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
     done, begin = [], 0
     for request in requests:
         found = results[begin : begin + request.size]
         begin += request.size
-        if not were_stopped(found):
+        if are_sets and type(request.run) is PlainSets:
+            request.results, request.is_plain = found, True
+            done.append(request)
+        elif not were_stopped(found):
             request.take(found)
             done.append(request)
     return done
@@ -105,9 +111,10 @@ def read(
         if machine.store.users_revision != rights:
             return Unread.RIGHTS
         store, is_stale, slow_s = machine.store, since is None, machine.slow_log.slower_than_s
+        until_s = time.monotonic() + READS_S_MAX
+        left = _read_gets(store, requests, now_ms, until_s) if slow_s >= PLAIN_S_MAX else requests
         now_s = time.monotonic()
-        until_s = now_s + READS_S_MAX
-        for request in requests:
+        for request in left:
             results: list[Result] = []
             began_s, run = now_s, request.for_store()
             is_quick = len(run) == 1 or (type(run) is PlainGets and slow_s >= PLAIN_S_MAX)
@@ -127,6 +134,47 @@ def read(
     finally:
         machine.lock.release()
     return None
+
+
+def _read_gets(
+    store: KeyValueStore, requests: Sequence[Request], now_ms: int, until_s: float
+) -> list[Request]:
+    """Look up the keys of all plain GETs together, until then. Returns the requests to be read one by one."""
+    left: list[Request] = []
+    gets: list[Request] = []
+    names: list[bytes] = []
+    for request in requests:
+        run = request.run
+        if type(run) is not PlainGets:
+            left.append(request)
+            continue
+        if gets and (request.database != gets[0].database or len(names) >= GETS_TOGETHER):
+            left += _look_up(store, gets, names, now_ms)
+            if time.monotonic() > until_s:
+                return left
+            gets, names = [], []
+        gets.append(request)
+        names += run.keys
+    return left + _look_up(store, gets, names, now_ms) if gets else left
+
+
+def _look_up(
+    store: KeyValueStore, gets: list[Request], names: list[bytes], now_ms: int
+) -> list[Request]:
+    """Give these their results. Returns those with a key that has expired, or is no short string."""
+    values = store.strings(gets[0].database, names, now_ms)
+    if values is None and len(gets) == 1:
+        return gets
+    results: list[Result] = [*zip(values or (), repeat(0), strict=False)]
+    left, begin = [], 0
+    for request in gets:
+        end = begin + request.size
+        if values is None:
+            left += _look_up(store, [request], names[begin:end], now_ms)
+        else:
+            request.results, request.is_plain = results[begin:end], True
+        begin = end
+    return left
 
 
 def _timed(request: Request, run: Iterable[Argv], until_s: float) -> Iterator[Argv]:

@@ -20,7 +20,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from itertools import repeat
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -35,7 +34,6 @@ from kvstore.data.keyspace import RECORD_OVERHEAD_BYTES, HiddenKeyspace, Keyspac
 from kvstore.data.moment import Deadline, Moment
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
-from kvstore.protocol.plain_runs import PlainGets
 from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, Later, Reply, reply_size_bytes
 from kvstore.shards import Shard
 from kvstore.state.exactly_once import ClientSessions
@@ -438,6 +436,14 @@ class KeyValueStore:
 
     # ---- Reads ---------------------------------------------------------------------------------
 
+    def strings(
+        self, database: int, names: Sequence[bytes], now_ms: int
+    ) -> Sequence[bytes | None] | None:
+        """What ``read_run`` finds for a GET of each of these. None: it has to be asked."""
+        if self.handover is not None and self.handover.is_done:
+            return None
+        return self.databases[database].strings(names, max(self.last_stamp_ms, now_ms))
+
     def read_run(
         self,
         run: Iterable[Argv],
@@ -457,9 +463,6 @@ class KeyValueStore:
         keys, moment = self.databases[database], self.moment
         if error := self.moved_away:
             results += ((error, 0) for _ in run)
-            return
-        if type(run) is PlainGets and (found := keys.strings(run.keys)) is not None:
-            results += zip(found, repeat(0), strict=False)
             return
         moment.stamp_ms = self.last_stamp_ms
         moment.now_ms = max(moment.stamp_ms, now_ms)
