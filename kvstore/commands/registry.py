@@ -55,7 +55,9 @@ TABLE: Final = (*(row for row, _ in DECLARED), *server_table.TABLE)
 INTERNAL_TABLE: Final = (*(row for row, _ in keys.internal.declared), *server_table.INTERNAL_TABLE)
 
 COMMANDS: Final[Mapping[str, Command]] = MappingProxyType({row.name: row for row in TABLE})
-assert len(COMMANDS) == len(TABLE), "two commands have one name"
+assert not (_twice := [row.name for row in TABLE if COMMANDS[row.name] is not row]), (
+    f"{_twice} is there twice"
+)
 INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 
 

@@ -179,7 +179,7 @@ def parse_bitop(argv: Argv) -> bytes:
 def bitop(keys: Keyspace, key: bytes, sources: Argv, name: bytes) -> Reply:
     """Combines values bit by bit (AND, OR, XOR or NOT), and stores the result in a key.
 
-    The length of the result. Shorter strings are followed by zeros.
+    Shorter strings are followed by zeros. The reply is the length of the result.
     """
     values = [(find_string(keys, source) or b"")[:] for source in sources]
     length = max(map(len, values))

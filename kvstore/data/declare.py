@@ -14,12 +14,15 @@ it does with its keys: see ``Command`` for both.
 
 **The parser** sees nothing but the words. It runs before a write reaches the log, and again on every node
 that applies the entry. It has to find every mistake that needs no state: what it refuses there is taken
-for a command of a newer program. If the usage has ``EXAT`` or ``unix-``, the ``expiry`` of its result tells
-whether a request names Unix time. A limit, or what takes long, belongs into ``check=``, which runs only before the log.
+for a command of a newer program. If the usage has ``EXAT`` or requires a ``unix-`` time, the ``expiry`` of
+its result tells whether a request names Unix time.
+
+**A limit**, or what takes long, belongs into ``check=``, which is not asked again unless the function fails.
+A limit raises TooLargeError: then it may change without stopping a node at an old entry.
 
 **The function** gets the keyspace at the moment of the command. Then come words, by their names in the
-usage. An ``Argv`` with another name stands for all further words, ``argv`` for the whole request. Last comes what the parser
-has returned. A KVError that it raises is an answer, the same on every node.
+usage. An ``Argv`` with another name stands for all further words, ``argv`` for the whole request. Last
+comes what the parser has returned. A KVError that it raises is an answer, the same on every node.
 
 **The docstring** begins with what HELP says. If several commands share a function, that is about the first,
 and each other one has a line such as ``HMSET: The same as HSET``.
@@ -33,7 +36,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.data.keyspace import Keyspace
-from kvstore.protocol.arguments import Expiry, canonical_int, parse_wait_ms
+from kvstore.protocol.arguments import canonical_int, parse_wait_ms
 from kvstore.protocol.command import NONE, Command, KeyPositions
 from kvstore.protocol.replies import Argv, Reply
 
@@ -98,12 +101,40 @@ class Commands:
                 summary=summary,
                 uses=uses,
             )
+            if mistake := _mistake(row):
+                raise TypeError(f"the declaration of '{usage}' {mistake}")
             if self._last[0] is not function:  # decorators are applied from the lowest one up
                 self._last = function, len(self.declared)
             self.declared.insert(self._last[1], (row, _bound(row, function, parse)))
             return function
 
         return declare
+
+
+_USES: Final = re.compile(r"(RO|RW|OW|RM)( access)?( insert| update| delete)?")
+_VERSION: Final = re.compile(r"(kv-)?[0-9.]+")
+
+
+def _mistake(row: Command) -> str:
+    """What is wrong with a declaration; "" if nothing. Such a slip must not leave a key without rights."""
+    if not (row.name.isupper() and _VERSION.fullmatch(row.since)):
+        return (
+            "needs a name in capitals, and notes that begin with a version such as 7.0.0 or kv-0.6"
+        )
+    if __doc__ is None:  # python -OO
+        return ""
+    if not row.summary:
+        return "needs a docstring, for HELP"
+    if unknown := [flag for flag in row.flags if f"``{flag}``" not in (Command.__doc__ or "")]:
+        return (
+            f"has the flag '{unknown[0]}': see kvstore/protocol/command.py for those that there are"
+        )
+    if wrong := [each for each in row.uses if not _USES.fullmatch(each)]:
+        return f"says '{wrong[0]}' of a key, which has to match {_USES.pattern}"
+    has_several = row.more_keys or row.last_key != row.first_key
+    if len(row.uses) > (2 if has_several else bool(row.first_key)):
+        return f"says more after the colon than it has keys. Keys are called {', '.join(sorted(_KEYS))}"
+    return ""
 
 
 def _summary(usage: str, docstring: str) -> str:
@@ -137,13 +168,13 @@ def _read_usage(usage: str, parse: Parser | None) -> dict[str, object]:
     if "timeout" in words:
         at = -1 if words[-1] == "timeout" else words.index("timeout")
         found["wait_ms"] = lambda argv: parse_wait_ms(argv[at])
-    if parse is not None and ("unix-" in usage or "EXAT" in usage):
-        found["names_unix_time"] = lambda argv: _is_absolute(getattr(parse(argv), "expiry", None))
+    if parse is not None and ("EXAT" in usage or "unix-" in least):
+        found["names_unix_time"] = lambda argv: _is_absolute(parse(argv))
     return found
 
 
-def _is_absolute(expiry: Expiry | None) -> bool:
-    return expiry is not None and expiry.is_absolute
+def _is_absolute(parsed: Any) -> bool:
+    return parsed.expiry is not None and parsed.expiry.is_absolute
 
 
 def _key_positions(usage: str) -> KeyPositions:
@@ -187,12 +218,16 @@ def _places(row: Command, names: Sequence[str], types: Mapping[str, object]) -> 
         if name == "argv":
             places.append(slice(None))
         elif name in words:
+            if types.get(name, "bytes") not in (bytes, "bytes"):
+                raise TypeError(f"'{name}' of '{row.usage}' is bytes: anything else needs a parser")
             at = words.index(name)
             places.append(at)
         elif name == names[-1] and row.arity < 0 and types.get(name) not in (bytes, "bytes"):
             places.append(slice(at + 1, None))
         else:
-            raise TypeError(f"'{row.usage}' has no word for the parameter '{name}'")
+            raise TypeError(
+                f"'{row.usage}' has no word for the parameter '{name}'. One in brackets needs a parser"
+            )
     return places
 
 

@@ -545,10 +545,7 @@ def parse_hsetex(argv: Argv) -> SetFieldsOptions:
     parse_hsetex,
 )
 def hsetex(keys: Keyspace, key: bytes, options: SetFieldsOptions) -> Reply:
-    """Sets fields with an expiry, if none (FNX) or all (FXX) of them exist. Returns 1 or 0.
-
-    1, or 0 if the condition does not hold.
-    """
+    """Sets fields with an expiry, if none (FNX) or all (FXX) of them exist. Returns 1 or 0."""
     fields = _expiring_fields(keys, key)
     if (options.if_missing and any(name in fields for name, _ in options.pairs)) or (
         options.if_exist and not all(name in fields for name, _ in options.pairs)

@@ -454,7 +454,7 @@ def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
 def pfdebug(keys: Keyspace, argv: Argv) -> Reply:
     """Shows the inside of a HyperLogLog.
 
-    Shows what a HyperLogLog is made of. As in Redis, to read the registers makes it dense.
+    As in Redis, to read the registers makes it dense.
     """
     _, word, key = argv
     value = _value(keys, key)

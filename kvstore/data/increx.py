@@ -86,10 +86,7 @@ def _parse_bound(text: bytes, by_float: bool) -> Decimal:
     parse_increx,
 )
 def increx(keys: Keyspace, key: bytes, options: IncrexOptions) -> Reply:
-    """Adds to a number unless it would leave its bounds. Returns the number, and how much was added.
-
-    The number that the key holds now, and what was added.
-    """
+    """Adds to a number unless it would leave its bounds. Returns the number, and how much was added."""
     old_value = find_string(keys, key)
     text = b"0" if old_value is None else old_value if isinstance(old_value, bytes) else b""
     number = _parse_number(text, options.by_float)

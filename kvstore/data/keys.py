@@ -25,9 +25,8 @@ from kvstore.protocol.patterns import compile_glob
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 
 commands: Final = Commands("generic")
-internal: Final = Commands(
-    "generic"
-)  # no client may send these: they are for the log, and for WATCH
+# No client may send these: they are for the log, and for WATCH.
+internal: Final = Commands("generic")
 
 # ---- Which keys there are ----------------------------------------------------------------------
 
@@ -199,10 +198,7 @@ def rename(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
 
 @commands.write("RENAMENX key new-key", "1.0.0 fast frees: RW access delete, OW insert", level=4)
 def renamenx(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
-    """Renames a key if the new name does not exist. Returns 1 or 0.
-
-    0 if there is a key with the new name.
-    """
+    """Renames a key if the new name does not exist. Returns 1 or 0."""
     if keys.get(key) is not None and keys.get(new_key) is not None:
         return 0
     _rename(keys, key, new_key)
@@ -422,19 +418,13 @@ def purge(keys: Keyspace, words: Argv) -> Reply:
 
 @internal.read("VERSION key", "kv-0.1")
 def version(keys: Keyspace, key: bytes) -> Reply:
-    """The version of a key, whatever it holds; 0: there is no such key.
-
-    What WATCH remembers of a key; 0: there is none.
-    """
+    """The version of a key, whatever it holds; 0: there is no such key."""
     return 0 if keys.get(key) is None else keys.version(key)
 
 
 @internal.write("EVICT key version", "kv-0.1", level=4)
 def evict(keys: Keyspace, argv: Argv) -> Reply:
-    """Deletes a key that still has this version, to make room.
-
-    Delete a key to make room, unless it has changed since the primary chose it.
-    """
+    """Deletes a key that still has this version, to make room."""
     key = argv[1]
     if keys.get(key) is None or keys.version(key) != int(argv[2]):
         return 0

@@ -1,7 +1,6 @@
 """The commands on lists.
 
-The blocking commands answer as in
-Redis' transactions: at once, and with null if there is nothing.
+The blocking commands answer as in Redis' transactions: at once, and with null if there is nothing.
 """
 
 from __future__ import annotations

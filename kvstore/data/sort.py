@@ -1,7 +1,6 @@
 """SORT: the elements of a list, set or sorted set in order, or what other keys hold for them.
 
-There is no locale: ALPHA compares
-bytes, on every node alike.
+There is no locale: ALPHA compares bytes, on every node alike.
 """
 
 from __future__ import annotations

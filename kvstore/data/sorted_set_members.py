@@ -1,7 +1,7 @@
 """The commands on the members of sorted sets.
 
-The commands on ranges are in
-``kvstore/data/sorted_set_ranges.py``, those on several sorted sets in ``kvstore/data/sorted_set_unions.py``.
+The commands on ranges are in ``kvstore/data/sorted_set_ranges.py``, those on several sorted sets in
+``kvstore/data/sorted_set_unions.py``.
 """
 
 from __future__ import annotations

@@ -297,10 +297,7 @@ def mset(keys: Keyspace, words: Argv) -> Reply:
 
 @commands.write("MSETNX key value [key value ...]", "1.0.1: OW insert", pairs_of, level=4)
 def msetnx(keys: Keyspace, words: Argv) -> Reply:
-    """Sets several keys if none of them exists. Returns 1 or 0.
-
-    All keys or none: 0 if one of them exists.
-    """
+    """Sets several keys if none of them exists. Returns 1 or 0."""
     if any(keys.get(key) is not None for key in words[::2]):
         return 0
     mset(keys, words)
@@ -337,10 +334,7 @@ def parse_msetex(argv: Argv) -> MsetexOptions:
     level=6,
 )
 def msetex(keys: Keyspace, asked: MsetexOptions) -> Reply:
-    """Sets several keys with one expiry, if none (NX) or all (XX) of them exist. Returns 1 or 0.
-
-    All keys or none: 0 if the condition does not hold.
-    """
+    """Sets several keys with one expiry, if none (NX) or all (XX) of them exist. Returns 1 or 0."""
     words, options = asked
     are_there = {keys.get(key) is not None for key in words[::2]}
     if are_there & ({True} if options.if_missing else {False} if options.if_exists else set()):

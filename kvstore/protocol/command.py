@@ -25,7 +25,9 @@ class Command:
     ``arity`` counts the words of a request with the name; a negative one is the least number
     (Redis' convention). ``since`` is the version of Redis, or ours, that brought the command.
 
-    ``uses`` says in Redis' words what is done with the first key, and with the others after a comma.
+    ``uses`` says in Redis' words what is done with the first key, and with the others after a comma. It is read
+    only (``RO``), changed (``RW``), overwritten (``OW``) or removed (``RM``). Rights follow from the next words:
+    ``access`` if the client learns what it holds; ``insert``, ``update`` or ``delete`` if that changes.
 
     ``also`` has the categories for rights that do not follow from the rest of the row. Only operators may
     use ``admin_subcommands``. Only users who may write can use ``write_subcommands``. ``subcommands`` can be

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.access.users import new_user, with_rules
 from kvstore.commands.registry import keys_of, lookup, names_unix_time, only_reads, wait_ms
 from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
@@ -18,6 +19,11 @@ from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.state.store import KeyValueStore
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.program import ROOT, copy_program, run_program
+
+
+def nothing(keys: Keyspace, argv: Argv) -> Reply:
+    """Does nothing."""
+    return None
 
 
 def words(line: str) -> Argv:
@@ -44,7 +50,7 @@ def test_usage_gives_the_number_of_words_and_the_keys(
 ) -> None:
     commands = Commands("string")
 
-    commands.read(usage, "1.0.0")(lambda keys, argv: None)
+    commands.read(usage, "1.0.0")(nothing)
 
     ((row, _),) = commands.declared
     assert (row.arity, keys_of(row, words(request_))) == (arity, words(keys))
@@ -55,19 +61,39 @@ def test_function_gets_words_by_their_names_then_the_rest_then_what_is_parsed() 
 
     @commands.read("X key skipped new-key member [member ...]", "1.0.0", len)
     def function(keys: Keyspace, key: bytes, new_key: bytes, rest: Argv, count: int) -> Reply:
+        """Shows them."""
         return [key, new_key, rest, count]
 
     ((_, do),) = commands.declared
     assert do(KeyValueStore().keys, words("X a b c d e")) == [b"a", b"c", [b"d", b"e"], 6]
 
 
-@pytest.mark.parametrize("usage", ["X key field", "X key field [field ...]"])
-def test_parameter_that_the_usage_lacks_is_named(usage: str) -> None:
-    with pytest.raises(TypeError, match="no word for the parameter 'feild'"):
+@pytest.mark.parametrize(
+    ("usage", "notes", "text"),
+    [
+        ("X key filed count", "1.0.0", "no word for the parameter 'field'"),
+        ("X key [field]", "1.0.0", "in brackets needs a parser"),
+        ("X key field count", "1.0.0", "'count' .* is bytes"),
+        ("x key", "1.0.0", "in capitals"),
+        ("X key", "fast", "begin with a version"),
+        ("X key", "1.0.0 fsat", "flag 'fsat'"),
+        ("X key", "1.0.0 RW update", "flag '(RW|update)'"),
+        ("X key", "1.0.0: RO acess", "'RO acess' of a key"),
+        ("X source target", "1.0.0: RO access, RW insert", "Keys are called destination, "),
+    ],
+)
+def test_declaration_with_a_slip_is_refused(usage: str, notes: str, text: str) -> None:
+    with pytest.raises(TypeError, match=text):
 
-        @Commands("hash").read(usage, "1.0.0")
-        def function(keys: Keyspace, key: bytes, feild: bytes) -> Reply:
+        @Commands("hash").read(usage, notes)
+        def function(keys: Keyspace, key: bytes, field: bytes, count: int) -> Reply:
+            """Does nothing."""
             return None
+
+
+def test_function_without_a_docstring_is_refused() -> None:
+    with pytest.raises(TypeError, match="needs a docstring"):
+        Commands("hash").read("X key", "1.0.0")(lambda keys, argv: None)
 
 
 def test_commands_of_one_function_keep_their_order_and_each_has_its_summary() -> None:
@@ -115,6 +141,12 @@ def test_keys_are_found_although_numbers_are_wrong_or_names_are_those_of_options
 
     assert keys_of(row, words(line)) == words(keys)
     assert only_reads(row, words(line)) == (len(words(keys)) == 1)
+
+
+def test_rights_when_an_option_of_sort_lacks_its_pattern_then_it_is_denied() -> None:
+    user, argv = with_rules(new_user("ann"), [b"+@all", b"~k"]), words("SORT k GET")
+
+    assert user.denial(lookup(argv), argv) is not None
 
 
 @pytest.mark.parametrize(

@@ -132,7 +132,7 @@ def test_request_when_it_is_done_then_it_touches_just_the_keys_that_it_names(
         seen = _touched(store, notes, row, argv)
         changed = set().union(*(each.changed for each in notes))
         assert seen | changed <= {*names}, argv
-        assert not changed or not registry.only_reads(row, argv), argv
+        assert not changed or ("write" in row.flags and not registry.only_reads(row, argv)), argv
         if row.name not in _KEEPS_NOTES:
             for name in changed:
                 assert _user(names, read_only=name).denial(row, argv) is not None, (argv, name)

@@ -8,6 +8,7 @@ from typing import Final
 
 from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_level
 from kvstore.protocol.command import Command
+from kvstore.version import PROGRAM
 
 LEVEL: Final = 6
 KNOWN: Final = {
@@ -36,4 +37,5 @@ def test_write_that_level_6_does_not_know_names_a_higher_level() -> None:
     unknown = [(row, word) for row in writes for word in new_words(row)]
 
     assert len(writes) > 100
-    assert [(row.name, word) for row, word in unknown if level_of(row, word) <= LEVEL] == []
+    too_low = [(row.name, word) for row, word in unknown if level_of(row, word) <= LEVEL]
+    assert not too_low, f"new writes and their new options need level={PROGRAM.level}"
