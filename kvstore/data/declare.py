@@ -121,11 +121,11 @@ def _mistake(row: Command) -> str:
         return (
             "needs a name in capitals, and notes that begin with a version such as 7.0.0 or kv-0.6"
         )
-    if __doc__ is None:  # python -OO
+    if not (flags := (Command.__doc__ or "").partition("Flags:")[2]):  # python -OO
         return ""
     if not row.summary:
         return "needs a docstring, for HELP"
-    if unknown := [flag for flag in row.flags if f"``{flag}``" not in (Command.__doc__ or "")]:
+    if unknown := [flag for flag in row.flags if f"``{flag}``" not in flags]:
         return (
             f"has the flag '{unknown[0]}': see kvstore/protocol/command.py for those that there are"
         )
