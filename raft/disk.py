@@ -19,7 +19,7 @@ from functools import cache
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raft.libc import IS_LINUX, file_system_type
+from raft.libc import IS_LINUX, durable_write, file_system_type
 
 log = logging.getLogger(__name__)
 
@@ -106,10 +106,10 @@ class Disk:
 
 def system_disk(directory: Path) -> Disk:
     """The disk that holds the directory, which need not exist yet."""
-    if not hasattr(os, "RWF_DSYNC"):
+    if not IS_LINUX or file_system_type(str(_existing(directory))) not in _HEED_DSYNC:
         return Disk()
-    if file_system_type(str(_existing(directory))) not in _HEED_DSYNC:
-        return Disk()
+    if not hasattr(os, "RWF_DSYNC"):  # as the Pythons of conda-forge and uv
+        return Disk(pwrite_durably=durable_write())
 
     # Linux can write and sync in one call. After each system call a thread has to queue for
     # Python's interpreter lock, and under load that takes longer than the disk.

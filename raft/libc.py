@@ -2,7 +2,7 @@
 
 Python releases the interpreter's lock around each call of socket.send and socket.recv, and then
 has to queue for it again behind all other threads. For a call that can't block, that costs far
-more than the call itself. So these call the C library with the lock held.
+more than the call itself. So those call the C library with the lock held.
 """
 
 from __future__ import annotations
@@ -87,6 +87,46 @@ def file_system_type(path: str) -> int:
     except (OSError, AttributeError):
         return 0
     return int.from_bytes(status.raw[:4], sys.byteorder)  # the rest of a longer field is zero
+
+
+class _Piece(ctypes.Structure):
+    """struct iovec."""
+
+    _fields_ = (("base", ctypes.c_char_p), ("length", ctypes.c_size_t))  # type: ignore[mutable-override]
+
+
+_RWF_DSYNC: Final = 2
+
+
+def durable_write() -> Callable[[int, bytes, int], int] | None:
+    """Writes and syncs in one call, for Pythons that were built without it.
+
+    None if the C library lacks it too. Others run meanwhile.
+    """
+    try:
+        library = ctypes.CDLL(None, use_errno=True)
+        # The first one takes 64 bits for the offset on any processor. With musl, the second one does.
+        call = getattr(library, "pwritev64v2", None) or library.pwritev2
+    except (OSError, AttributeError):
+        return None
+    call.argtypes = (
+        ctypes.c_int,
+        ctypes.POINTER(_Piece),
+        ctypes.c_int,
+        ctypes.c_int64,
+        ctypes.c_int,
+    )
+    call.restype = ctypes.c_ssize_t
+
+    def write(fd: int, data: bytes, offset: int) -> int:
+        while True:
+            written: int = call(fd, _Piece(data, len(data)), 1, offset, _RWF_DSYNC)
+            if written >= 0:
+                return written
+            if (code := ctypes.get_errno()) != errno.EINTR:
+                raise OSError(code, os.strerror(code))
+
+    return write
 
 
 def _load(name: str) -> Callable[[int, object, int, int], int] | None:

@@ -74,3 +74,21 @@ def test_directory_when_it_can_not_be_synced_then_it_is_said_once(
     assert "can't sync directories" in record.getMessage()
     with pytest.raises(OSError, match="Input/output error"):
         disk.sync_directory(tmp_path, refuse(errno.EIO))
+
+
+@pytest.mark.skipif(not libc.IS_LINUX, reason="Linux has it")
+def test_python_that_was_built_without_the_flag_writes_and_syncs_in_one_call_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert getattr(os, "RWF_DSYNC", libc._RWF_DSYNC) == libc._RWF_DSYNC
+    monkeypatch.delattr(os, "RWF_DSYNC", raising=False)
+    monkeypatch.setattr(disk, "file_system_type", lambda _path: 0xEF53)  # as ext4
+    write, path = disk.system_disk(tmp_path).pwrite_durably, tmp_path / "log"
+    assert write is not None
+
+    with path.open("wb") as file:
+        assert write(file.fileno(), b"a\0b", 2) == 3
+    with path.open("rb") as file, pytest.raises(OSError, match="Bad file descriptor"):
+        write(file.fileno(), b"c", 0)
+
+    assert path.read_bytes() == b"\0\0a\0b"
