@@ -156,6 +156,12 @@ class Callers:
         self.questions.clear()
         self._begin_anew(self.reads.take())
 
+    @property
+    def has_hurried(self) -> bool:
+        """Whether ``take_hurried`` is likely to find some. It needs no lock."""
+        awaited = self._awaited
+        return bool(awaited) and min([*awaited.values()], default=0) <= self._core.log.commit_index
+
     def take_hurried(self) -> set[MemberId]:
         """The followers that have to hear at once what is committed."""
         commit_index = self._core.log.commit_index

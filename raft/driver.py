@@ -154,6 +154,8 @@ class Driver:
 
     def turn(self) -> float | None:
         """Do what is due; returns after how many seconds there is more to do, None if nothing waits."""
+        if self.callers.has_hurried:
+            self._tell_hurried()
         lent_s = self.loop.lend()
         if self.core.role is not Role.LEADER and not self.loop.has_clients:
             self.writer.write_if_quick()  # a leader waits for the answer, and nobody else for the loop
@@ -179,6 +181,14 @@ class Driver:
         if self.applier.has_work:
             return 0
         return soonest(next_s, program_s)
+
+    def _tell_hurried(self) -> None:
+        """Followers whose callers wait hear of a commit first: then they apply it while this leader does."""
+        with self.lock:
+            self._replicate_locked()
+            links = self.links.take_due()
+        for link in links:
+            link.send()
 
     def last_turn(self) -> None:
         """In the place of ``turn`` after a fault, when the core can't be trusted: tell those who wait."""
