@@ -52,9 +52,10 @@ class RequestParser(Parser):
         Otherwise none, and nothing is taken: use ``feed``. Most clients send such data, which is
         taken apart here in a fraction of the time.
         """
-        if self.language != "resp" or self.has_partial or len(data) > self._request_bytes_max:
+        scanner = self._scanner
+        if type(scanner) is not RequestScanner or self._buffer or scanner.is_amid_request:
             return []
-        return scan_whole(data)
+        return scan_whole(data) if len(data) <= self._request_bytes_max else []
 
     def take(self) -> list[Item]:
         """All requests that are complete. A fatal fault is the last item, and sets ``broken``."""

@@ -8,6 +8,7 @@ the other nodes.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import ClassVar, Final, overload
 
 CRLF: Final = b"\r\n"
@@ -60,6 +61,17 @@ class PlainSets(PlainRun):
         super().__init__(names, keys, values)
         self.data = data
         self.values = values
+
+    @classmethod
+    def joined(cls, runs: Sequence[PlainSets]) -> PlainSets:
+        """All of these as one. There is at least one."""
+        if len(runs) == 1:
+            return runs[0]
+        names, keys, values = (
+            [*chain.from_iterable(each)]
+            for each in zip(*[run._columns for run in runs], strict=True)
+        )
+        return cls(b"".join([run.data for run in runs]), names, keys, values)
 
 
 class PlainGets(PlainRun):

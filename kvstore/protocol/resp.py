@@ -315,6 +315,18 @@ def encode_short(results: Sequence[tuple[Reply, int]], protocol: int) -> bytes:
     return b"".join(parts)
 
 
+def encode_strings(values: Sequence[bytes | None], protocol: int) -> bytes:
+    """The same for replies that are bytes or None."""
+    if len(values) == 1 and (value := values[0]) is not None:  # as most often
+        return b"$%d\r\n%b\r\n" % (len(value), value) if len(value) <= _SHORT_BYTES_MAX else b""
+    if sum(map(len, filter(None, values))) > _SHORT_BYTES_MAX:
+        return b""
+    null = _NULLS[protocol]
+    return b"".join(
+        [null if each is None else b"$%d\r\n%b\r\n" % (len(each), each) for each in values]
+    )
+
+
 def encode_push(items: Sequence[Reply], protocol: int) -> bytes:
     """A message that answers no request. RESP2 has no type for it, and takes an array."""
     parts = [b">%d\r\n" % len(items) if protocol == 3 else b"*%d\r\n" % len(items)]

@@ -10,7 +10,7 @@ import itertools
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from kvstore.commands.dispatch import plain_way
 from kvstore.errors import KVError, NoPrimaryError, from_raft
@@ -34,6 +34,7 @@ from raft.waiting import Pending
 STORE_WAIT_S: Final = 0.05
 # Each run has come in one go, and a message to the primary must be able to hold all of a batch.
 RUNS_MAX: Final = DATA_BYTES_MAX // RECEIVE_BYTES
+_BATCHED: Final = State.BATCHED
 _SEVERAL: Final = -1  # in the place of a revision of the users, and none of them
 
 
@@ -46,6 +47,7 @@ class Batch:
 
     def __init__(self, service: Service) -> None:
         self._service = service
+        self._is_async = service.settings.replication == "async"
         # By whether they are blind, which decides when they are answered.
         self._writes: dict[bool, list[Request]] = {}
         self._bases: dict[bool, int] = {}  # ``users_index`` when the first of these were checked
@@ -67,12 +69,13 @@ class Batch:
         """Take ``run``, or the connection's ``items``. False: its own thread has to see to them."""
         machine = self._service.machine
         self._known = machine.users_index, machine.told_users  # before: another thread may apply
-        may_join = connection.client.queue is None and not self._service.pause.is_on
-        may_join &= not connection.client.is_ending  # its own thread does them in order
-        if (cache := connection.client.cache) is not None and cache.mode.no_loop:
+        client = connection.client
+        # The own thread of one that is ending does them in order.
+        may_join = client.queue is None and not (self._service.pause.is_on or client.is_ending)
+        if client.cache is not None and client.cache.mode.no_loop:
             may_join = False  # what it writes has to be in entries of its own
-        if may_join and run and self._join_plain(connection, run):
-            connection.state = State.BATCHED
+        if may_join and self._join_plain(connection, run):
+            connection.state = _BATCHED
             return True
         connection.items += run
         if connection.turn_away():
@@ -81,34 +84,36 @@ class Batch:
         if not (may_join and items and self._join_checked(connection, items)):
             return False
         connection.items = []
-        connection.state = State.BATCHED
+        connection.state = _BATCHED
         return True
 
     def _join_plain(self, connection: Connection, run: Sequence[Argv]) -> bool:
         """Nearly all requests go this way: they are plain, and nothing is out of the ordinary."""
         client = connection.client
-        if not client.may_all or len(run) > RUN_REQUESTS_MAX:
-            return False
         is_plain = type(run) in PLAIN
-        way = run.way if is_plain else plain_way(run)  # type: ignore[attr-defined]
+        way: Any = run.way if is_plain else plain_way(run)  # type: ignore[attr-defined]
+        if not (way and client.may_all):
+            return False
         if client.database and type(run) is PlainSets:
             run = [*run]
-        if way == "write" and not is_plain and len(run) > 1:
+        request = Request(client, run, way, connection)
+        if request.size > RUN_REQUESTS_MAX:
+            return False
+        if way == "read":
+            if client.is_readonly and connection.executor.state.reads_stale:
+                return False
+            self._add_read(connection, request)
+            return True
+        if not is_plain and request.size > 1:
             pipeline = self._service.blocked_clients.pipeline(client.database)
             if any(map(pipeline.is_cut_before, run)):
                 return False  # those who wait come between these
-        if way == "write" and self._takes_plain_writes():
-            self._add_write(connection, Request(client, run, "write", connection))
-            return True
-        if way == "read" and not connection.executor.state.reads_stale:
-            self._add_read(connection, Request(client, run, "read", connection))
-            return True
-        return False
-
-    def _takes_plain_writes(self) -> bool:
-        """Whether nothing stands against a plain write now: no shortage, and no upgrade."""
-        if self._plain_writes is None:
+        if (
+            self._plain_writes is None
+        ):  # whether nothing stands against them: no shortage, and no upgrade
             self._plain_writes = self._service.takes_plain_writes()
+        if self._plain_writes:
+            self._add_write(connection, request)
         return self._plain_writes
 
     def _join_checked(self, connection: Connection, items: Sequence[Item]) -> bool:
@@ -135,11 +140,13 @@ class Batch:
         return True
 
     def _add_write(self, connection: Connection, request: Request) -> None:
-        executor = connection.executor
-        executor.begin_reply(request)
-        blind = executor.is_blind(request)
-        self._bases.setdefault(blind, self._known[0])
-        self._writes.setdefault(blind, []).append(request)
+        if request.client.cache is not None:
+            connection.executor.begin_reply(request)
+        blind = self._is_async and connection.executor.is_blind(request)
+        if blind in self._writes:
+            self._writes[blind].append(request)
+        else:
+            self._writes[blind], self._bases[blind] = [request], self._known[0]
 
     def _add_read(self, connection: Connection, request: Request) -> None:
         """Let it wait for those who are about to get something that it could see."""
@@ -151,12 +158,17 @@ class Batch:
             self._read(connection, request, rights)
 
     def _read(self, connection: Connection, request: Request, rights: int) -> None:
-        connection.executor.begin_reply(request)
-        may_follow = request.client.is_readonly or request.client.is_served
-        if self._rights.setdefault(may_follow, rights) != rights:
+        client = request.client
+        if client.cache is not None:
+            connection.executor.begin_reply(request)
+        may_follow = client.is_readonly or client.is_served
+        if may_follow not in self._reads:
+            self._reads[may_follow], self._rights[may_follow] = [request], rights
+            return
+        self._reads[may_follow].append(request)
+        if self._rights[may_follow] != rights:
             # This one has waited, and users have changed meanwhile.
             self._rights[may_follow] = _SEVERAL
-        self._reads.setdefault(may_follow, []).append(request)
 
     # ---- What goes out ----
 
@@ -302,7 +314,10 @@ def _end_reads(
     # is missing to a thread that may wait. So it does with keys that have expired just now, and with
     # reads that have to begin anew.
     for request in reads:
-        _answer(request)
+        if request.is_plain and type(source := request.source) is Connection:
+            source.reply_strings(request.run, request.strings)
+        else:
+            _answer(request)
     ending.ended(service, reads, began_s)
 
 

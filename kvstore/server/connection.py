@@ -48,6 +48,7 @@ from kvstore.feeds.deliveries import Delivery
 from kvstore.feeds.output_buffers import TwoWaySocket, grouped
 from kvstore.protocol import resp
 from kvstore.protocol.parser import Item
+from kvstore.protocol.plain_runs import PLAIN
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Argv, Encoded, joined, reply_size_bytes
 from kvstore.server import ending, work
 from kvstore.server.admission import admit
@@ -88,6 +89,10 @@ class State(Enum):
     RETURNED = auto()
     LISTENING = auto()
     AWAKE = auto()
+
+
+# Each request looks at these several times, and Python 3.11 takes five times as long for ``State.IDLE``.
+_IDLE, _BATCHED, _RETURNED = State.IDLE, State.BATCHED, State.RETURNED
 
 
 class Connection:
@@ -280,7 +285,7 @@ class Connection:
         self, receiver: Receiver, join: Callable[[Connection, Sequence[list[bytes]]], bool]
     ) -> bool:
         """Take what has arrived, and let it ``join`` a batch. False: the own thread has to see to it."""
-        if self.state is State.RETURNED:
+        if self.state is _RETURNED:
             return False  # the own thread is about to read
         try:
             data = receiver.receive(self._sock)
@@ -288,16 +293,16 @@ class Connection:
             return True
         except OSError as error:  # a host that is silent may have lost its network alone
             data, self._was_reset = b"", isinstance(error, ConnectionError)
-        run = self._parser.take_whole(data) if self.state is State.IDLE else []
-        if run:
+        run = self._parser.take_whole(data) if self.state is _IDLE else []
+        if type(run) in PLAIN or run:
             self._note_received(len(data))
             arrived(self.client, run)
         else:
             self._take(data)
-        if self.state is State.IDLE and not (self._at_end or self._parser.broken):
-            return join(self, run)
-        self.items += run
-        return False
+        if self.state is not _IDLE or self._at_end or self._parser.broken:
+            self.items += run
+            return False
+        return join(self, run)
 
     def turn_away(self) -> bool:
         """Refuse here what this client may not send: that must not cost more than to serve it."""
@@ -384,6 +389,13 @@ class Connection:
             data = joined(replies)
         self.answer(data)
 
+    def reply_strings(self, run: Sequence[Argv], values: Sequence[bytes | None]) -> None:
+        """``reply`` with what plain GETs have found."""
+        if data := resp.encode_strings(values, self.client.protocol):
+            self.answer(data)
+        else:
+            self.reply(run, [(value, 0) for value in values])
+
     def answer(self, data: bytes) -> None:
         """Send the last replies of a batch."""
         cache, outbox = self.client.cache, self.client.outbox
@@ -412,8 +424,8 @@ class Connection:
             self.client.unread.sent(self._delivery)
             self._delivery = None
         with self._lock:
-            if self.state is State.BATCHED:
-                self.state = State.IDLE
+            if self.state is _BATCHED:
+                self.state = _IDLE
             else:
                 assert self.state is State.FOLLOWED
                 self.state = State.AWAKE

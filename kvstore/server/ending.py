@@ -107,7 +107,9 @@ def _note_others(service: Service, requests: Sequence[Request]) -> tuple[int, in
 def _show(requests: Iterable[Request]) -> None:
     """Let the clients that monitor this node see what was done."""
     for request in requests:
-        if request.results and not request.was_shown:
+        if request.is_plain:
+            request.client.show([*request.run])
+        elif request.results and not request.was_shown:
             done = zip(request.run, request.results, strict=False)
             shown = [argv for argv, result in done if result is not NOT_DONE]
             request.client.show([*request.frame[:1], *shown, *request.frame[1:]])

@@ -55,7 +55,7 @@ class Request:
 
     __slots__ = (
         *("client", "database", "delivery", "error", "results", "run", "size", "source"),
-        *("is_plain", "was_shown", "way"),
+        *("is_plain", "strings", "was_shown", "way"),
     )
     watched: Watched = MappingProxyType({})  # keys that must not have changed since these versions
     reads_count = calls_count = 0  # that stand between writes
@@ -74,6 +74,9 @@ class Request:
         self.results: Sequence[Result] = ()  # of the first ones; the others are yet to be done
         self.error: KVError | None = None  # why nothing was done
         self.is_plain = False  # whether it is in columns, and all have ended without an error
+        self.strings: Sequence[
+            bytes | None
+        ] = ()  # what such GETs have found; they have no ``results``
         self.was_shown = False  # to clients that monitor
         self.delivery: Delivery | None = None  # of an element for which it has waited
 

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
-from itertools import repeat
 from typing import Final
 
 from kvstore.data.moment import ExpiredKeysError
@@ -161,18 +160,17 @@ def _read_gets(
 def _look_up(
     store: KeyValueStore, gets: list[Request], names: list[bytes], now_ms: int
 ) -> list[Request]:
-    """Give these their results. Returns those with a key that has expired, or is no short string."""
+    """Give these their ``strings``. Returns those with a key that has expired, or is no short string."""
     values = store.strings(gets[0].database, names, now_ms)
     if values is None and len(gets) == 1:
         return gets
-    results: list[Result] = [*zip(values or (), repeat(0), strict=False)]
     left, begin = [], 0
     for request in gets:
         end = begin + request.size
         if values is None:
             left += _look_up(store, [request], names[begin:end], now_ms)
         else:
-            request.results, request.is_plain = results[begin:end], True
+            request.strings, request.is_plain = values[begin:end], True
         begin = end
     return left
 

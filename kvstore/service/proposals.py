@@ -22,6 +22,7 @@ from kvstore.state.payload import (
     enclosed,
     encode_batches,
     encode_sets,
+    grouped_sets,
 )
 from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.state.store import DATABASES_AGREED
@@ -131,8 +132,13 @@ class Proposals:
         level = store.agreement.level
         if level == 1:  # the id of a session is its place in the log
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
-        payloads = [*encode_sets(now_ms, sets)]
-        if writes := self._memory.with_evictions(writes, sum(len(run.data) for run in sets)):
+        payloads, sets_bytes = [], 0
+        for group in grouped_sets(sets):
+            payloads.append(encode_sets(now_ms, group))
+            sets_bytes += len(group.data)
+            if now_ms:
+                store.expect(payloads[-1], now_ms, group)
+        if writes := self._memory.with_evictions(writes, sets_bytes):
             for payload, batch in encode_batches(now_ms, writes, level):
                 if now_ms:
                     store.expect(payload, now_ms, batch)

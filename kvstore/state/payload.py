@@ -169,8 +169,8 @@ def encode_batches(
     yield encode_batch(now_ms, rest, level), rest
 
 
-def encode_sets(now_ms: int, runs: Sequence[PlainSets]) -> Iterator[bytes]:
-    """Plain SETs that are proposed together, as few entries, from ENVELOPES_LEVEL on.
+def grouped_sets(runs: Sequence[PlainSets]) -> Iterator[PlainSets]:
+    """Plain SETs that are proposed together: those of each entry, from ENVELOPES_LEVEL on.
 
     An entry has BATCH_BYTES_MAX at most, unless it is a single run.
     """
@@ -178,16 +178,16 @@ def encode_sets(now_ms: int, runs: Sequence[PlainSets]) -> Iterator[bytes]:
     for end, run in enumerate(runs):
         size_bytes += len(run.data)
         if size_bytes > BATCH_BYTES_MAX and end > begin:
-            yield _encode_sets(now_ms, runs[begin:end])
+            yield PlainSets.joined(runs[begin:end])
             begin, size_bytes = end, len(run.data)
     if runs:
-        yield _encode_sets(now_ms, runs[begin:])
+        yield PlainSets.joined(runs[begin:])
 
 
-def _encode_sets(now_ms: int, runs: Sequence[PlainSets]) -> bytes:
-    count = sum(map(len, runs))
-    header = _BATCH_HEADER.pack(_ENVELOPES, now_ms, count, SET_WORDS * count)
-    return b"".join((header, b"\x04", *[run.data for run in runs]))
+def encode_sets(now_ms: int, sets: PlainSets) -> bytes:
+    """One of those as ``Entry.data``."""
+    count = len(sets.keys)
+    return _BATCH_HEADER.pack(_ENVELOPES, now_ms, count, SET_WORDS * count) + b"\x04" + sets.data
 
 
 def restamped(data: bytes, now_ms: int) -> bytes:

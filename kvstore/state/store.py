@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from kvstore.commands.dispatch import ENTRIES, check, function_of, require_known
@@ -34,6 +34,7 @@ from kvstore.data.keyspace import RECORD_OVERHEAD_BYTES, HiddenKeyspace, Keyspac
 from kvstore.data.moment import Deadline, Moment
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
+from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, Later, Reply, reply_size_bytes
 from kvstore.shards import Shard
 from kvstore.state.exactly_once import ClientSessions
@@ -196,6 +197,7 @@ class KeyValueStore:
         self._flushed: Sequence[Keyspace | Blocks] = ()  # those that it saves
         # What ``decode_payload`` would give for some entries to come.
         self._expected: dict[bytes, tuple[int, Sequence[Write]]] = {}
+        self._expected_sets: dict[bytes, tuple[int, PlainSets]] = {}  # and ``decode_sets``
         # What replicas follow, if there are any. Called when another one has begun, or none is left.
         self.stream: ReplicaStream | None = None
         self.on_stream: Callable[[], None] = lambda: None
@@ -238,15 +240,18 @@ class KeyValueStore:
 
     # ---- Entries of the log --------------------------------------------------------------------
 
-    def expect(self, data: bytes, now_ms: int, writes: Sequence[Write]) -> None:
+    def expect(self, data: bytes, now_ms: int, writes: Sequence[Write] | PlainSets) -> None:
         """This node is about to propose these writes as ``data``: it need not decode them again.
 
         From any thread, without the store lock.
         """
-        if len(self._expected) >= EXPECTED_MAX:
-            self._expected.clear()  # some were never committed, or their bytes have come twice
+        expected: dict[bytes, Any] = (
+            self._expected_sets if type(writes) is PlainSets else self._expected
+        )
+        if len(expected) >= EXPECTED_MAX:
+            expected.clear()  # some were never committed, or their bytes have come twice
         if len(data) <= BATCH_BYTES_MAX:
-            self._expected[data] = now_ms, writes
+            expected[data] = now_ms, writes
 
     def apply(self, index: int, data: bytes) -> list[Result]:
         """Do the commands in ``data``, which is entry ``index`` of the log: a result for each.
@@ -258,7 +263,8 @@ class KeyValueStore:
 
     def set_together(self, index: int, data: bytes) -> list[Result]:
         """``apply`` an entry of plain SETs, which are done in one go; no result if it is another one."""
-        found = decode_sets(data)
+        expected = self._expected_sets.pop(data, None) if self._expected_sets else None
+        found = expected or decode_sets(data)
         if found is None:
             return []
         now_ms, sets = found

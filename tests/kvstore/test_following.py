@@ -92,7 +92,7 @@ def test_plain_sets_are_heard_together(followed: Followed) -> None:
     data = b"".join(b"*3\r\n$3\r\nSET\r\n$1\r\n%b\r\n$1\r\n1\r\n" % key for key in (b"a", b"b"))
     sets = plain_sets(data, data.split(b"\r\n"))
     assert sets is not None
-    (entry,) = encode_sets(1, [sets])
+    entry = encode_sets(1, sets)
 
     before = followed.machine.store.revision
     assert followed.apply_entry(entry) == [(2, [b"a", b"b"], before + 2), 2]
@@ -174,7 +174,7 @@ def test_entries_are_applied_as_ever_when_a_follower_fails_at_them(
     words = encode_exec([(PLAIN, [b"SET", b"a", b"1"]), (PLAIN, [b"INCR", b"a"])])
     sets = plain_sets(data := b"*3\r\n$3\r\nSET\r\n$1\r\nb\r\n$1\r\n1\r\n", data.split(b"\r\n"))
     assert sets is not None
-    for entry in (encode_batch(1, [(PLAIN, words)], PROGRAM.level), *encode_sets(1, [sets])):
+    for entry in (encode_batch(1, [(PLAIN, words)], PROGRAM.level), encode_sets(1, sets)):
         assert other.apply_entry(entry) == followed.apply_entry(entry)
 
     assert other.machine.store.state_hash == followed.machine.store.state_hash

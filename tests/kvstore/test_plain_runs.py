@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import random
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, suppress
 from itertools import islice
+from types import SimpleNamespace
+from typing import cast
 
 import pytest
 from hypothesis import given
@@ -19,14 +23,23 @@ from kvstore.data.moment import ExpiredKeysError
 from kvstore.errors import KVError
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PlainGets, PlainSets
-from kvstore.protocol.replies import Argv, Reply
-from kvstore.protocol.resp import encode_reply, encode_request, scan_whole
+from kvstore.protocol.replies import Reply
+from kvstore.protocol.resp import (
+    encode_request,
+    encode_short,
+    encode_strings,
+    scan_whole,
+)
+from kvstore.server import work
+from kvstore.server.request import Request
+from kvstore.service.clients import Client
 from kvstore.state.payload import (
     BATCH_BYTES_MAX,
     PLAIN,
     decode_payload,
     encode_payload,
     encode_sets,
+    grouped_sets,
 )
 from kvstore.state.store import KeyValueStore, Result
 from tests.support.states import NOW, small_blocks, state
@@ -81,7 +94,7 @@ def test_sets_when_logged_then_in_entries_of_limited_size() -> None:
     """The runs of a few clients fit into one, and no run is divided."""
     runs = [sets_of([(b"%d" % n, b"x" * 1000)] * n) for n in (1, 10, 30, 30, 60, 1)]
 
-    payloads = [*encode_sets(NOW, runs)]
+    payloads = [encode_sets(NOW, group) for group in grouped_sets(runs)]
 
     assert [len(decode_payload(payload)[1]) for payload in payloads] == [41, 30, 60, 1]
     assert max(map(len, payloads[:2])) <= BATCH_BYTES_MAX
@@ -92,7 +105,7 @@ def test_sets_when_logged_then_in_entries_of_limited_size() -> None:
 
 def test_payload_when_changed_then_refused() -> None:
     """What is cut short or goes on must not pass for other commands."""
-    (payload,) = encode_sets(NOW, [sets_of([(b"a", b"1"), (b"b", b"2")])])
+    payload = encode_sets(NOW, sets_of([(b"a", b"1"), (b"b", b"2")]))
 
     for data in (*(payload[:end] for end in range(len(payload))), payload + b"x", payload * 2):
         with pytest.raises(ValueError, match="payload"):
@@ -156,32 +169,73 @@ class Node:
         )
 
 
-def read(store: KeyValueStore, run: Sequence[Argv], now_ms: int) -> object:
-    results: list[Result] = []
-    before = store.moment.hits, store.moment.misses
-    try:
-        store.read_run(run, now_ms, results)
-    except ExpiredKeysError:
-        return "expired"
-    counts = store.moment.hits - before[0], store.moment.misses - before[1]
-    return encode_reply([reply for reply, _ in results]), counts
+def gets_of(names: Sequence[bytes], database: int = 0) -> Request:
+    run = scan_whole(b"".join(encode_request([b"get", name]) for name in names))
+    assert type(run) is PlainGets
+    return Request(cast(Client, SimpleNamespace(database=database)), run, "read")
+
+
+def counts(store: KeyValueStore) -> Counter[str]:
+    return Counter(hits=store.moment.hits, misses=store.moment.misses)
 
 
 @pytest.mark.parametrize("seed", range(16))
 def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: int) -> None:
-    """Whatever the keys hold, and if some have expired."""
+    """Whatever the keys hold, and if some have expired: then only their own requests are left."""
     chance, store = random.Random(seed), new_store()
     with small_blocks():
-        for number in range(300):
-            now_ms = NOW + number
-            others = OTHERS if seed % 2 else ("SET {key} 1", "DEL {key}", "APPEND {key} x")
-            line = chance.choice(others).format(key=chance.randrange(30)).encode()
-            store.apply(store.applied_index + 1, encode_payload(now_ms, line.split()))
-            names = chance.choices(KEYS, k=chance.choice((2, 5, 20)))
-            gets = scan_whole(b"".join(encode_request([b"get", name]) for name in names))
-            assert isinstance(gets, PlainGets)
+        for now_ms in range(NOW, NOW + 150):
+            line = chance.choice((*OTHERS, f"PEXPIREAT {{key}} {now_ms + 3}"))
+            argv = line.format(key=chance.randrange(30)).encode().split()
+            store.apply(store.applied_index + 1, encode_payload(now_ms, argv))
+            sizes = chance.choices((1, 1, 2, 5), k=6)
+            requests = [gets_of(chance.choices(KEYS, k=n), chance.randrange(2)) for n in sizes]
 
-            assert read(store, gets, now_ms + 2) == read(store, [*gets], now_ms + 2)
+            before = counts(store)
+            left = work._read_gets(store, requests, now_ms + 2, math.inf)
+            together, alone = counts(store) - before, Counter[str]()
+
+            assert left == [request for request in requests if not request.is_plain]
+            for request in requests:
+                results: list[Result] = []
+                before = counts(store)
+                with suppress(ExpiredKeysError):
+                    store.read_run([*request.run], now_ms + 2, results, database=request.database)
+                replies = [reply for reply, _ in results]
+                if request.is_plain:
+                    alone += counts(store) - before
+                    assert encode_strings(request.strings, 3) == encode_short(results, 3)
+                else:
+                    keys = store.databases[request.database]
+                    names = [name for _, name in request.run if name in keys]
+                    assert any(not keys.is_alive(n) or type(keys.held(n)) is str for n in names), (
+                        replies
+                    )
+            assert together == alone
+
+
+def test_gets_when_the_time_is_over_then_the_store_is_let_go_after_one_look_up() -> None:
+    requests = [gets_of([b"k"] * 1000) for _ in range(9)]
+
+    work._read_gets(new_store(), requests, NOW, until_s=0.0)
+
+    assert [request.is_plain for request in requests] == [True] * 5 + [False] * 4
+
+
+def test_strings_when_they_are_long_then_are_left_to_a_thread_that_may_wait() -> None:
+    assert encode_strings([bytes(70_000)], 2) == encode_strings([bytes(40_000)] * 2, 2) == b""
+
+
+def test_sets_when_the_node_has_proposed_them_itself_then_its_state_is_that_of_the_others() -> None:
+    runs = [sets_of([(b"a", b"1")]), sets_of([(b"b", b"2"), (b"a", b"3")])]
+    (sets,), stores = grouped_sets(runs), (new_store(), new_store())
+    data = encode_sets(NOW, sets)
+
+    stores[0].expect(data, NOW, sets)
+    results = [store.apply(store.applied_index + 1, data) for store in stores]
+
+    assert (results[0], stores[0].state_hash) == (results[1], stores[1].state_hash)
+    assert [*sets] == [*runs[0], *runs[1]]
 
 
 @pytest.mark.slow
@@ -200,7 +254,7 @@ def test_sets_when_done_together_then_all_is_as_after_one_by_one(seed: int) -> N
             other = encode_payload(now_ms, line.split())
             names = chance.choices(KEYS, k=chance.choice((1, 3, 5, 20, 100)))
             runs = [sets_of([(name, b"%d" % chance.randrange(10**6)) for name in names])]
-            (sets,) = encode_sets(now_ms, runs)
+            sets = encode_sets(now_ms, PlainSets.joined(runs))
 
             seen = []
             for node, together in zip(nodes, (True, False), strict=True):

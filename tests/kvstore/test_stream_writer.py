@@ -107,7 +107,7 @@ def test_plain_sets_are_written_as_their_clients_have_sent_them(node: Written) -
     sets = plain_sets(data, data.split(b"\r\n"))
     assert sets is not None
 
-    node.apply_entry(*encode_sets(1, [sets]))
+    node.apply_entry(encode_sets(1, sets))
 
     assert node.text.split("\n") == ["", "*3 set a 1 ", "*3 set b 1 "]
 
