@@ -2,11 +2,12 @@
 
     python -m benchmarks.compare --quick
     python -m benchmarks.compare --only set-50c --systems kv,redis
+    python -m benchmarks.compare --waitaof      # with a Redis that has WAITAOF
 
 **What it measures**: requests per second and their latency (p50, p99), as seen by one load process
 that is connected to the primary. Each system has three nodes, and syncs every write to disk on a
-majority before it answers, except for ``redis-everysec``, which is Redis as most people run it. Keys and values have 16 bytes. The systems take turns, round after
-round, so that a slow minute of the machine hits all of them, and the table shows medians.
+majority before it answers, except for ``redis-everysec``, which is Redis as most people run it. Keys
+and values have 16 bytes. The systems take turns, round after round, so that a slow minute of the machine hits all of them, and the table shows medians.
 
 **The load**: every load tool uses one thread. redis-benchmark asks this cluster, and Redis for GET,
 with random keys. h2load asks etcd over gRPC, with one key for each run. ``wait_load.py`` asks Redis
@@ -38,7 +39,7 @@ from benchmarks.report import (
     rounded,
     say,
 )
-from benchmarks.systems import SYSTEMS, System, scratch_directory
+from benchmarks.systems import SYSTEMS, KVCluster, RedisWaitaof, System, scratch_directory
 from benchmarks.workload import WORKLOADS, LoadError, Sample, Workload, median
 from cluster_manager import ManagerError
 
@@ -62,6 +63,9 @@ def main() -> int:
     args = _arguments()
     effort = QUICK if args.quick else FULL
     workloads = [workload for workload in WORKLOADS if args.only in workload.name]
+    if args.waitaof:
+        args.systems = [KVCluster.name, RedisWaitaof.name]
+        workloads = [workload for workload in workloads if workload.op in RedisWaitaof.ops]
     if args.record and (missing := left_out(args.systems)):
         sys.exit(f"{missing}. Install what is missing first, or compare without --record")
     with scratch_directory() as directory:
@@ -79,7 +83,8 @@ def main() -> int:
         for (workload, system), runs in samples.items()
     ]
     note = f"Versions: {', '.join(versions)}. Medians of {effort.rounds} runs of {effort.seconds:g} s, in turns."
-    report("compare", machine, {"throughput": throughput}, is_recorded=args.record, note=note)
+    name = "waitaof" if args.waitaof else "compare"
+    report(name, machine, {"throughput": throughput}, is_recorded=args.record, note=note)
     return 1 if failed or not samples else 0
 
 
@@ -131,7 +136,7 @@ def measure(
 
 
 def _arguments() -> argparse.Namespace:
-    names = [system.name for system in SYSTEMS]
+    names = [system.name for system in SYSTEMS if system is not RedisWaitaof]
 
     def some_systems(text: str) -> list[str]:
         chosen = text.split(",")
@@ -154,6 +159,9 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument(
         "--only", default="", metavar="WORD", help="workloads with WORD in the name"
+    )
+    parser.add_argument(
+        "--waitaof", action="store_true", help="instead, SET beside Redis with WAITAOF 1 1"
     )
     add_record_option(parser)
     return parser.parse_args()

@@ -44,11 +44,13 @@ def short(figure: float) -> str:
 # "Redis" alone would be a riddle: how fast it is depends on what it waits for.
 SYSTEMS: Final = {
     "kv": "this store",
+    "kv-secondary": "through a secondary",
     "kv-learner": "through a learner",
     "kv-lease": "with leases",
     "etcd": "etcd",
     "redis": "Redis, always + WAIT 1",
     "redis-everysec": "Redis, everysec",
+    "redis-waitaof": "Redis, always + WAITAOF 1 1",
 }
 
 
@@ -69,7 +71,7 @@ def compare(figures: Figures) -> str:
 def headline(figures: Figures) -> str:
     """The rows that the README shows."""
     workloads = [workload for workload in WORKLOADS if workload.pipeline == 1]
-    systems = [system for system in SYSTEMS if system not in ("kv-learner", "kv-lease")]
+    systems = [system for system in SYSTEMS if not system.startswith("kv-")]
     return _systems("requests/s", figures, workloads, lambda run: f"{run['rps']:,.0f}", systems)
 
 
@@ -82,7 +84,8 @@ def _systems(
 ) -> str:
     """A row for each workload, with a cell for each system that was measured."""
     medians = _medians(figures)
-
+    measured = {system for _, system in medians}
+    systems = [system for system in systems if system in measured]
     rows = []
     for workload in workloads:
         runs = [medians.get((workload.name, system)) for system in systems]
@@ -443,7 +446,7 @@ STYLE: Final = """\
 text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 .title { font-weight: 600 }
 .page { fill: #ffffff }
-.kv { fill: #3b82f6 } .kv-learner { fill: #60a5fa }
+.kv { fill: #3b82f6 } .kv-secondary, .kv-learner { fill: #60a5fa }
 .kv-lease { fill: #93c5fd } .etcd { fill: #0d9488 } .redis { fill: #d97706 }
 .redis-everysec { fill: #fbbf24 }
 @media (prefers-color-scheme: dark) { .page { fill: #0d1117 } text { fill: #e6edf3 } }"""
@@ -489,6 +492,7 @@ def chart(panels: Iterable[tuple[str, Sequence[Bar]]], columns: int, label_width
 
 TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "compare": compare,
+    "waitaof": compare,
     "growth": growth,
     "failover": failover,
     "operations": operations,

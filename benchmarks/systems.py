@@ -403,6 +403,17 @@ class KVLeaseCluster(KVCluster):
     flags: tuple[str, ...] = ("--read-mode", "lease")
 
 
+class KVSecondary(KVCluster):
+    """The same through a secondary, as programs use it that know any one node."""
+
+    name = "kv-secondary"
+
+    def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
+        primary = primary_of(self.manager)
+        secondary = next(node for node in self.manager.nodes if node.node_id != primary.node_id)
+        return self._load.run(secondary.port, workload, keys, seconds)[0]
+
+
 class KVLearner(KVCluster):
     """The same through a learner, as programs use it that have one on their own machine."""
 
@@ -429,6 +440,7 @@ class RedisReplicas:
     name = "redis"
     ops: tuple[str, ...] = ("SET", "GET")
     fsync = "always"
+    load_flags: tuple[str, ...] = ()  # for wait_load.py
 
     def __init__(self) -> None:
         self._ports: list[int] = []
@@ -486,7 +498,7 @@ class RedisReplicas:
                 *("--port", str(self._ports[0]), "--seconds", str(seconds)),
                 *("--connections", str(workload.connections)),
                 *("--pipeline", str(workload.pipeline)),
-                *("--value", value, "--keys", str(keys)),
+                *("--value", value, "--keys", str(keys), *self.load_flags),
             ]
         )
         sample = Sample(**json.loads(output))
@@ -495,6 +507,25 @@ class RedisReplicas:
 
     def stop(self) -> None:
         self._processes.stop()
+
+
+class RedisWaitaof(RedisReplicas):
+    """Redis as it promises what this store does: a SET is on the disks of the primary and of a replica."""
+
+    name = "redis-waitaof"
+    ops: tuple[str, ...] = ("SET",)
+    load_flags: tuple[str, ...] = ("--waitaof",)
+
+    def missing(self) -> str | None:
+        if absent := super().missing():
+            return absent
+        version = run_tool(["redis-server", "--version"]).partition("v=")[2].split(".")
+        is_new = (int(version[0]), int(version[1])) >= (7, 2)
+        return (
+            None
+            if is_new
+            else "WAITAOF needs redis-server 7.2 or newer on the PATH, such as conda-forge's"
+        )
 
 
 class RedisEverysec(RedisReplicas):
@@ -666,9 +697,11 @@ def _varint(number: int) -> bytes:
 
 SYSTEMS: tuple[type[System], ...] = (
     KVCluster,
+    KVSecondary,
     KVLearner,
     KVLeaseCluster,
     EtcdCluster,
     RedisReplicas,
     RedisEverysec,
+    RedisWaitaof,
 )

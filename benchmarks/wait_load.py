@@ -31,17 +31,20 @@ class Batches:
     takes processor time from the servers on the same machine.
     """
 
-    def __init__(self, value: str, keys: int, pipeline: int) -> None:
+    def __init__(
+        self, value: str, keys: int, pipeline: int, *, waits_for_disks: bool = False
+    ) -> None:
         sets = [
             encode_request([b"SET", key(number), value.encode()])
             for number in random.sample(range(keys), keys)
         ]
-        wait = encode_request([b"WAIT", b"1", b"%d" % WAIT_TIMEOUT_MS])
+        words = [b"WAITAOF", b"1", b"1"] if waits_for_disks else [b"WAIT", b"1"]
+        wait = encode_request([*words, b"%d" % WAIT_TIMEOUT_MS])
         starts = range(0, keys - pipeline + 1, pipeline)
         self._requests = itertools.cycle(
             [b"".join([*sets[start : start + pipeline], wait]) for start in starts]
         )
-        stored = b"+OK\r\n" * pipeline
+        stored = b"+OK\r\n" * pipeline + (b"*2\r\n:1\r\n" if waits_for_disks else b"")
         self._good_replies = {stored + b":%d\r\n" % replicas for replicas in (1, 2)}
         self.pipeline = pipeline
         self.reply_bytes = len(stored) + len(b":1\r\n")
@@ -118,8 +121,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--value", default="x" * 16)
     parser.add_argument("--keys", type=int, default=100_000)
+    parser.add_argument("--waitaof", action="store_true", help="WAITAOF 1 1 instead of WAIT 1")
     args = parser.parse_args()
-    batches = Batches(args.value, args.keys, args.pipeline)
+    batches = Batches(args.value, args.keys, args.pipeline, waits_for_disks=args.waitaof)
     sample = run(args.port, args.connections, args.seconds, batches)
     print(json.dumps(sample._asdict()))
 
