@@ -440,7 +440,6 @@ class RedisReplicas:
     name = "redis"
     ops: tuple[str, ...] = ("SET", "GET")
     fsync = "always"
-    load_flags: tuple[str, ...] = ()  # for wait_load.py
 
     def __init__(self) -> None:
         self._ports: list[int] = []
@@ -491,6 +490,9 @@ class RedisReplicas:
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         if workload.op == "GET":
             return self._load.run(self._ports[0], workload, keys, seconds)[0]
+        return self._write_and_wait(workload, keys, seconds)
+
+    def _write_and_wait(self, workload: Workload, keys: int, seconds: float, *flags: str) -> Sample:
         value = random_value(workload)
         output = run_tool(
             [
@@ -498,7 +500,7 @@ class RedisReplicas:
                 *("--port", str(self._ports[0]), "--seconds", str(seconds)),
                 *("--connections", str(workload.connections)),
                 *("--pipeline", str(workload.pipeline)),
-                *("--value", value, "--keys", str(keys), *self.load_flags),
+                *("--value", value, "--keys", str(keys), *flags),
             ]
         )
         sample = Sample(**json.loads(output))
@@ -514,7 +516,6 @@ class RedisWaitaof(RedisReplicas):
 
     name = "redis-waitaof"
     ops: tuple[str, ...] = ("SET",)
-    load_flags: tuple[str, ...] = ("--waitaof",)
 
     def missing(self) -> str | None:
         if absent := super().missing():
@@ -526,6 +527,11 @@ class RedisWaitaof(RedisReplicas):
             if is_new
             else "WAITAOF needs redis-server 7.2 or newer on the PATH, such as conda-forge's"
         )
+
+    def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
+        """The faster of two ways. Sent together with its SET, a lone WAITAOF mostly takes a second."""
+        ways = (["--waitaof"], ["--waitaof", "--apart"])
+        return max(self._write_and_wait(workload, keys, seconds, *flags) for flags in ways)
 
 
 class RedisEverysec(RedisReplicas):

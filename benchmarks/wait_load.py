@@ -22,6 +22,7 @@ from kvstore.protocol.resp import encode_request
 WAIT_TIMEOUT_MS = 5000
 RECEIVE_BYTES = 64 * 1024
 WARM_UP_S = 0.5
+_STORED = b"+OK\r\n"
 
 
 class Batches:
@@ -32,7 +33,13 @@ class Batches:
     """
 
     def __init__(
-        self, value: str, keys: int, pipeline: int, *, waits_for_disks: bool = False
+        self,
+        value: str,
+        keys: int,
+        pipeline: int,
+        *,
+        waits_for_disks: bool = False,
+        is_apart: bool = False,
     ) -> None:
         sets = [
             encode_request([b"SET", key(number), value.encode()])
@@ -40,11 +47,15 @@ class Batches:
         ]
         words = [b"WAITAOF", b"1", b"1"] if waits_for_disks else [b"WAIT", b"1"]
         wait = encode_request([*words, b"%d" % WAIT_TIMEOUT_MS])
+        self.later = wait if is_apart else b""  # is sent when the SETs are answered
         starts = range(0, keys - pipeline + 1, pipeline)
         self._requests = itertools.cycle(
-            [b"".join([*sets[start : start + pipeline], wait]) for start in starts]
+            [
+                b"".join([*sets[start : start + pipeline], b"" if is_apart else wait])
+                for start in starts
+            ]
         )
-        stored = b"+OK\r\n" * pipeline + (b"*2\r\n:1\r\n" if waits_for_disks else b"")
+        stored = _STORED * pipeline + (b"*2\r\n:1\r\n" if waits_for_disks else b"")
         self._good_replies = {stored + b":%d\r\n" % replicas for replicas in (1, 2)}
         self.pipeline = pipeline
         self.reply_bytes = len(stored) + len(b":1\r\n")
@@ -79,6 +90,8 @@ class Connection:
         if not data:
             raise LoadError("the server closed the connection")
         self._received += data
+        if self._batches.later and self._received == _STORED * self._batches.pipeline:
+            self.socket.sendall(self._batches.later)
         if len(self._received) < self._batches.reply_bytes and not self._received.startswith(b"-"):
             return None
         self._batches.check(self._received)
@@ -122,8 +135,11 @@ def main() -> None:
     parser.add_argument("--value", default="x" * 16)
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--waitaof", action="store_true", help="WAITAOF 1 1 instead of WAIT 1")
+    parser.add_argument("--apart", action="store_true", help="send it when the SETs are answered")
     args = parser.parse_args()
-    batches = Batches(args.value, args.keys, args.pipeline, waits_for_disks=args.waitaof)
+    batches = Batches(
+        args.value, args.keys, args.pipeline, waits_for_disks=args.waitaof, is_apart=args.apart
+    )
     sample = run(args.port, args.connections, args.seconds, batches)
     print(json.dumps(sample._asdict()))
 
