@@ -124,7 +124,7 @@ class MemberRow:
     snapshot: float | None = None  # the share of a snapshot that it has received, while it gets one
     stays_learner: bool = False
     witness: bool = False
-    link: str = ""  # from the primary to it: "up", or why not
+    link: str = field(default="", compare=False)  # from the primary to it: "up", or why not
 
     @property
     def address(self) -> Address:

@@ -31,6 +31,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -121,6 +122,7 @@ class Network:
         # By port: the node, and the name of its callers; "" if each caller says its own.
         self._ports: dict[int, tuple[str, str]] = {}
         self._listeners: dict[int, socket.socket] = {}  # for the ports on which the node listens
+        self._next_look_s = 0.0  # for those on which it does not
         self._connections: set[_Connection] = set()
         self._refused: frozenset[str] = frozenset()  # nodes that no other reaches, nor they others
         self.broken: list[tuple[float, int]] = []  # connections: when, and the node's port
@@ -201,8 +203,10 @@ class Network:
         now = time.monotonic()
         wait_s = 1.0
         if len(self._listeners) < len(self._ports):
-            self._open_ports()
-            wait_s = LOOK_S
+            if now >= self._next_look_s:  # not for each message: that would hold up all links
+                self._open_ports()
+                self._next_look_s = time.monotonic() + LOOK_S
+            wait_s = self._next_look_s - now
         for connection in tuple(self._connections):
             wait_s = min(wait_s, self._send_due(connection, now))
         for key, events in self._selector.select(max(0.0, wait_s)):
@@ -435,8 +439,9 @@ class Network:
 
 def _listened_on() -> set[int]:
     """The ports at ``INSIDE`` on which somebody listens, by Linux' own list."""
-    lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
     inside = f"{int.from_bytes(socket.inet_aton(INSIDE), sys.byteorder):08X}"
-    words = (line.split(maxsplit=4) for line in lines)
-    local = (w[1].split(":") for w in words if w[3] == "0A")  # TCP_LISTEN
+    with Path("/proc/net/tcp").open(encoding="ascii") as lines:
+        words = (line.split(maxsplit=4) for line in islice(lines, 1, None))
+        # Those in TCP_LISTEN come first. There may be ten thousand others.
+        local = [w[1].split(":") for w in takewhile(lambda w: w[3] == "0A", words)]
     return {int(port, 16) for host, port in local if host == inside}

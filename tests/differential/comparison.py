@@ -46,6 +46,7 @@ _ERROR: Final = b"-"
 _STATE_ERRORS: Final = (
     *(b"-WRONGTYPE", b"-BUSYKEY", b"-NOGROUP", b"-ERR no such key"),
     b"-ERR The specified keys must contain string values",
+    b"-ERR DB index is out of range",  # how many there are is part of the state
     b"-ERR could not decode requested zset member",
     b"-ERR The XGROUP subcommand requires the key to exist",
 )
@@ -205,7 +206,7 @@ def _is_short_table(request: Request, ours: bytes, theirs: bytes) -> bool:
 
 def _unsigned_zeros(request: Request, reply: bytes) -> bytes:
     """The scores in a reply, each zero without its sign."""
-    if not request.name.startswith("Z"):
+    if not request.name.startswith(("Z", "BZ")):
         return reply
     return reply.replace(b"$2\r\n-0\r\n", b"$1\r\n0\r\n").replace(b",-0\r\n", b",0\r\n")
 

@@ -1203,8 +1203,8 @@ MUTANTS: Final = (
         "plain-writes-in-a-transaction",
         "a plain write after MULTI is done at once",
         "kvstore/server/batch.py",
-        "        if may_join and run and self._join_plain(connection, run):\n",
-        "        if run and self._join_plain(connection, run):\n",
+        "        if may_join and self._join_plain(connection, run):\n",
+        "        if self._join_plain(connection, run):\n",
         "tests/kvstore/test_pipelines.py::test_replies_when_requests_come_together_or_apart_are_the_same",
     ),
     # ---- Who gets in ----
@@ -1228,8 +1228,8 @@ MUTANTS: Final = (
         "rules-skipped",
         "the short way for plain requests does not ask what a user may do",
         "kvstore/server/batch.py",
-        "        if not client.may_all or len(run)",
-        "        if len(run)",
+        "        if not (way and client.may_all):",
+        "        if not way:",
         "tests/kvstore/test_access.py::test_request_when_it_takes_the_short_way_then_the_rules_hold_too",
     ),
     Mutant(
