@@ -99,9 +99,9 @@ _RWF_DSYNC: Final = 2
 
 
 def durable_write() -> Callable[[int, bytes, int], int] | None:
-    """Writes and syncs in one call, for Pythons that were built without it.
+    """Writes and syncs in one call, for Pythons without ``os.RWF_DSYNC``.
 
-    None if the C library lacks it too. Others run meanwhile.
+    None if the C library has no such call either. Other threads run while it waits.
     """
     try:
         library = ctypes.CDLL(None, use_errno=True)

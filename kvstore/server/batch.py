@@ -108,9 +108,8 @@ class Batch:
             pipeline = self._service.blocked_clients.pipeline(client.database)
             if any(map(pipeline.is_cut_before, run)):
                 return False  # those who wait come between these
-        if (
-            self._plain_writes is None
-        ):  # whether nothing stands against them: no shortage, and no upgrade
+        # Asked once in a turn: whether there is no shortage, and no upgrade.
+        if self._plain_writes is None:
             self._plain_writes = self._service.takes_plain_writes()
         if self._plain_writes:
             self._add_write(connection, request)

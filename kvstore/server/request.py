@@ -74,9 +74,8 @@ class Request:
         self.results: Sequence[Result] = ()  # of the first ones; the others are yet to be done
         self.error: KVError | None = None  # why nothing was done
         self.is_plain = False  # whether it is in columns, and all have ended without an error
-        self.strings: Sequence[
-            bytes | None
-        ] = ()  # what such GETs have found; they have no ``results``
+        # What such GETs have found. They have no ``results``.
+        self.strings: Sequence[bytes | None] = ()
         self.was_shown = False  # to clients that monitor
         self.delivery: Delivery | None = None  # of an element for which it has waited
 

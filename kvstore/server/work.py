@@ -32,7 +32,7 @@ from raft.waiting import Pending
 # Reads that came together share one look at the store for about this long. Then others have their turn.
 READS_S_MAX: Final = 0.05
 PLAIN_S_MAX: Final = 0.001  # that a plain GET takes: nobody has to time it
-GETS_TOGETHER: Final = 4096  # from so many keys on, a look-up takes no more: some 2 ms worth
+GETS_TOGETHER: Final = 4096  # a look-up is full with so many keys: some 2 ms worth
 
 # ---- Writes --------------------------------------------------------------------------------------
 
