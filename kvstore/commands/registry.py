@@ -94,7 +94,11 @@ def _unknown_command_text(argv: Argv) -> str:
 
 _NAMES: Final = {word: command.name for word, command in REQUESTS.items()}
 _UNKNOWN: Final = "UNKNOWN"
-_WITH_SUBCOMMANDS: Final = frozenset(row.name for row in TABLE if row.subcommands)
+_FULL_NAMES: Final = {
+    row.name: {word.encode(): f"{row.name}|{word}" for word in row.subcommands}
+    for row in TABLE
+    if row.subcommands
+}
 
 
 def name_of(word: bytes) -> str:
@@ -108,11 +112,10 @@ def name_of(word: bytes) -> str:
 def full_name_of(argv: Argv) -> str:
     """The same with its subcommand, as Redis names it: ``CONFIG|GET``."""
     name = name_of(argv[0])
-    if name not in _WITH_SUBCOMMANDS or len(argv) < 2:
+    if name not in _FULL_NAMES or len(argv) < 2:
         return name
     # Made-up words are no subcommands: one with a line break would look like one more row in a list.
-    word = printable(argv[1]).upper()
-    return f"{name}|{word}" if word in COMMANDS[name].subcommands else name
+    return _FULL_NAMES[name].get(argv[1].upper(), name)
 
 
 # ---- What a request is about -------------------------------------------------------------------

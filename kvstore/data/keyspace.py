@@ -213,9 +213,10 @@ class Keyspace:
             if is_near and min(map(self.moment.deadline_ms, deadlines)) <= now_ms:
                 return None
         found: list[Any] = [*map(self._values.get, names)]
-        if str in map(type, found):
+        types = {*map(type, found)}
+        if str in types:
             return None
-        misses = found.count(None)
+        misses = found.count(None) if NoneType in types else 0
         self.moment.misses += misses
         self.moment.hits += len(found) - misses
         return found

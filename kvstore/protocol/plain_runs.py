@@ -112,7 +112,7 @@ def plain_sets(data: bytes, parts: list[bytes]) -> PlainSets | None:
     names, keys, values = parts[2::SET_PARTS], parts[4::SET_PARTS], parts[6::SET_PARTS]
     if (
         _are_requests(parts, SET_PARTS, b"*3")
-        and sum(map(names.count, SET_NAMES)) == len(names)
+        and _are_among(names, SET_NAMES)
         and parts[3::SET_PARTS] == [*map(header_of, map(len, keys))]
         and parts[5::SET_PARTS] == [*map(header_of, map(len, values))]
     ):
@@ -134,11 +134,16 @@ def _plain_gets(parts: list[bytes]) -> PlainGets | None:
     names, keys = parts[2::GET_PARTS], parts[4::GET_PARTS]
     if (
         _are_requests(parts, GET_PARTS, b"*2")
-        and sum(map(names.count, _GET)) == len(names)
+        and _are_among(names, _GET)
         and parts[3::GET_PARTS] == [*map(BULK_HEADER.get, map(len, keys))]
     ):
         return PlainGets(names, keys)
     return None
+
+
+def _are_among(names: list[bytes], spellings: tuple[bytes, bytes]) -> bool:
+    count = names.count(spellings[0])
+    return count == len(names) or count + names.count(spellings[1]) == len(names)
 
 
 def _are_requests(parts: list[bytes], step: int, argc: bytes) -> bool:

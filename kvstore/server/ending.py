@@ -28,7 +28,7 @@ from kvstore.service.service import Service
 
 # The types of most replies. None of them is an error.
 _FINE: Final[frozenset[type]] = frozenset((bytes, int, list, SimpleString, type(None)))
-# The first word says what these do, as they are mostly spelled. KVStoreClient's writes are in a SESSION.
+# The first word says what these do, as they are mostly spelled.
 _SAID_BY_A_WORD: Final = frozenset(
     word for word, row in registry.REQUESTS.items() if not row.subcommands and row.name != "SESSION"
 )
@@ -132,8 +132,9 @@ def _count_results(request: Request, words: list[bytes]) -> None:
         is_fine = type(reply) in _FINE
         if type(reply) is EncodedReply:
             is_fine = not reply.data.startswith(b"-")
-        if is_fine and argv[0] in _SAID_BY_A_WORD:
-            words.append(argv[0])
+        word = argv[0] if argv[0] in _SAID_BY_A_WORD else registry.acting(argv)[0]
+        if is_fine and word in _SAID_BY_A_WORD:
+            words.append(word)
         elif result is not NOT_DONE:
             _count(request.client, argv, reply)
     if request.frame and results:

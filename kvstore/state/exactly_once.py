@@ -36,6 +36,7 @@ from kvstore.errors import (
     SerialReusedError,
 )
 from kvstore.protocol.replies import (
+    OK,
     Argv,
     MapReply,
     Pairs,
@@ -301,7 +302,9 @@ class ClientSessions:
         answer = _pack_answer(session_id, serial, first_unanswered, place, now_ms)
         if session.keeps_digests:
             answer += _pack_what_was_done(revision, _digest(argv))
-        if not isinstance(reply, bytes | Pieces if self.keep_long_lists else bytes | list) or (
+        if reply is OK:  # as most often
+            answer += encode_reply(reply)
+        elif not isinstance(reply, bytes | Pieces if self.keep_long_lists else bytes | list) or (
             session.answers_bytes + reply_size_bytes(reply) <= ANSWERS_BYTES_MAX
         ):
             answer += encode_reply(_in_plain_lists(reply), 3)
