@@ -213,4 +213,8 @@ def _nothing_due() -> None:
 
 def soonest(*times_s: float | None) -> float | None:
     """After how many seconds the first of several things is due; None: nothing is."""
-    return min((each for each in times_s if each is not None), default=None)
+    first_s = None
+    for each in times_s:  # twice in each turn, and ``min`` takes five times as long
+        if each is not None and (first_s is None or each < first_s):
+            first_s = each
+    return first_s

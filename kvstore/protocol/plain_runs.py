@@ -8,7 +8,6 @@ the other nodes.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import chain
 from typing import ClassVar, Final, overload
 
 CRLF: Final = b"\r\n"
@@ -26,13 +25,17 @@ BULK_HEADER: Final = {length: b"$%d" % length for length in range(WORD_BYTES_MAX
 class PlainRun(Sequence[list[bytes]]):
     """Requests of the same command, each with its words. Those are made only if somebody looks."""
 
-    __slots__ = ("_columns", "keys")
+    __slots__ = ("_names", "keys")
     name: ClassVar[str]
     way: ClassVar[str]  # as of ``kvstore.commands.dispatch.plain_way``
 
-    def __init__(self, names: list[bytes], keys: list[bytes], *more: list[bytes]) -> None:
+    def __init__(self, names: list[bytes], keys: list[bytes]) -> None:
+        self._names = names
         self.keys = keys
-        self._columns = names, keys, *more
+
+    @property
+    def _columns(self) -> Sequence[list[bytes]]:
+        return self._names, self.keys
 
     def __len__(self) -> int:
         return len(self.keys)
@@ -58,20 +61,26 @@ class PlainSets(PlainRun):
     def __init__(
         self, data: bytes, names: list[bytes], keys: list[bytes], values: list[bytes]
     ) -> None:
-        super().__init__(names, keys, values)
         self.data = data
+        self._names = names  # here, as the call of ``super`` takes longer than all of this
+        self.keys = keys
         self.values = values
+
+    @property
+    def _columns(self) -> Sequence[list[bytes]]:
+        return self._names, self.keys, self.values
 
     @classmethod
     def joined(cls, runs: Sequence[PlainSets]) -> PlainSets:
         """All of these as one. There is at least one."""
         if len(runs) == 1:
             return runs[0]
-        names, keys, values = (
-            [*chain.from_iterable(each)]
-            for each in zip(*[run._columns for run in runs], strict=True)
-        )
-        return cls(b"".join([run.data for run in runs]), names, keys, values)
+        together = cls(b"".join([run.data for run in runs]), [], [], [])
+        for run in runs:
+            together._names += run._names
+            together.keys += run.keys
+            together.values += run.values
+        return together
 
 
 class PlainGets(PlainRun):

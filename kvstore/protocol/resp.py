@@ -259,7 +259,7 @@ def encode_request(argv: Sequence[bytes]) -> bytes:
 
 # ---- Replies -----------------------------------------------------------------------------------
 
-_OK_LINE: Final = b"+OK\r\n"
+OK_LINE: Final = b"+OK\r\n"
 _SHORT_BYTES_MAX: Final = 64 * 1024
 # Of a long list, so many items are joined at once, unless they are longer than this.
 _PART_ITEMS: Final = 1000
@@ -271,7 +271,7 @@ def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
     """A reply in RESP2 or RESP3; ``slot`` is that of the request's first key, for MOVED."""
     # The most frequent ones first.
     if reply is OK:
-        return _OK_LINE
+        return OK_LINE
     if isinstance(reply, bytes):
         return b"$%d\r\n%b\r\n" % (len(reply), reply)
     if reply is None:
@@ -291,12 +291,12 @@ def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
 def encode_short(results: Sequence[tuple[Reply, int]], protocol: int) -> bytes:
     """The replies of these results as ``encode_reply`` gives them; b"" if there is much to send."""
     if results[0][0] is OK and results.count(results[0]) == len(results):  # those of SETs
-        return _OK_LINE * len(results)
+        return OK_LINE * len(results)
     parts: list[bytes] = []
     left_bytes = _SHORT_BYTES_MAX
     for reply, _ in results:
         if reply is OK:
-            parts.append(_OK_LINE)
+            parts.append(OK_LINE)
         elif type(reply) is bytes and len(reply) <= left_bytes:
             left_bytes -= len(reply)
             parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -23,7 +23,7 @@ from kvstore.server.admission import admit
 from kvstore.server.connection import RECEIVE_BYTES, Connection, State
 from kvstore.server.pipeline import RUN_REQUESTS_MAX, next_request
 from kvstore.server.replicated_state import HOLD_S, WAIT_WORDS_MAX
-from kvstore.server.request import Request, Source
+from kvstore.server.request import Request
 from kvstore.server.work import Unread
 from kvstore.service.service import Service
 from raft.entries import DATA_BYTES_MAX
@@ -237,7 +237,7 @@ class Batch:
             self._writes[blind], self._bases[blind] = waiting, basis
         for request in itertools.compress(writes, gave_up):
             request.error = NoPrimaryError()
-            _answer(request)
+            _answer([request])
 
 
 def _is_brief(connection: Connection, request: Request) -> bool:
@@ -256,23 +256,21 @@ def _is_brief(connection: Connection, request: Request) -> bool:
     return not state.clock_for(request)
 
 
-def _source(request: Request) -> Source:
-    assert request.source is not None
-    return request.source
-
-
 def _give_back(requests: Sequence[Request]) -> None:
     for request in requests:
-        _source(request).take_back(request.sent())
+        assert request.source is not None
+        request.source.take_back(request.sent())
 
 
-def _answer(request: Request) -> None:
-    if request.is_plain and request.source is not None:
-        request.source.reply(request.run, request.results)
-        return
-    if request.error is not None:
-        ending.refused(request.client, request.refused(), request.error)
-    _source(request).reply(request.sent(), request.replies())
+def _answer(requests: Iterable[Request]) -> None:
+    for request in requests:
+        assert request.source is not None
+        if request.is_plain:
+            request.source.reply_plain(request)
+            continue
+        if request.error is not None:
+            ending.refused(request.client, request.refused(), request.error)
+        request.source.reply(request.sent(), request.replies())
 
 
 def _end_writes(
@@ -287,7 +285,7 @@ def _end_writes(
     ending.ended(service, done, began_s, pending.last)
     for request in done:
         request.client.last_write_index = pending.last
-        _answer(request)
+    _answer(done)
 
 
 def _end_reads(
@@ -300,7 +298,7 @@ def _end_reads(
             return
         for request in reads:
             request.error = from_raft(pending.error)
-            _answer(request)
+        _answer(reads)
         return
     now_ms = pending.cluster_ms or service.node.cluster_clock.now_ms()
     why_not = work.read(
@@ -312,11 +310,7 @@ def _end_reads(
     # This thread must not take long, and a large value may keep the store busy. ``reply`` leaves what
     # is missing to a thread that may wait. So it does with keys that have expired just now, and with
     # reads that have to begin anew.
-    for request in reads:
-        if request.is_plain and type(source := request.source) is Connection:
-            source.reply_strings(request.run, request.strings)
-        else:
-            _answer(request)
+    _answer(reads)
     ending.ended(service, reads, began_s)
 
 
@@ -329,4 +323,4 @@ def _end_script(began_s: float, request: Request, outcome: Outcome, last_index: 
             return
     if request.error is None:
         ending.ended(request.client.service, [request], began_s, last_index)
-    _answer(request)
+    _answer([request])

@@ -389,12 +389,14 @@ class Connection:
             data = joined(replies)
         self.answer(data)
 
-    def reply_strings(self, run: Sequence[Argv], values: Sequence[bytes | None]) -> None:
-        """``reply`` with what plain GETs have found."""
-        if data := resp.encode_strings(values, self.client.protocol):
+    def reply_plain(self, request: Request) -> None:
+        """``reply`` to plain SETs that were done, or with what plain GETs have found."""
+        if request.way == "write":
+            self.answer(resp.OK_LINE * request.size)
+        elif data := resp.encode_strings(request.strings, self.client.protocol):
             self.answer(data)
         else:
-            self.reply(run, [(value, 0) for value in values])
+            self.reply(request.run, [(value, 0) for value in request.strings])
 
     def answer(self, data: bytes) -> None:
         """Send the last replies of a batch."""

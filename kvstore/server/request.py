@@ -42,6 +42,9 @@ class Source(Protocol):
     def reply(self, run: Sequence[Argv], results: Sequence[Result]) -> None:
         """Send the replies. What has no result is yet to be done: see ``NOT_DONE``."""
 
+    def reply_plain(self, request: Request) -> None:
+        """The same for a request that ``is_plain``."""
+
     def take_back(self, run: Sequence[Argv]) -> None:
         """Nothing of these was done: have them done by a thread that may wait."""
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from kvstore.data.moment import ExpiredKeysError
@@ -33,6 +34,7 @@ from raft.waiting import Pending
 READS_S_MAX: Final = 0.05
 PLAIN_S_MAX: Final = 0.001  # that a plain GET takes: nobody has to time it
 GETS_TOGETHER: Final = 4096  # a look-up is full with so many keys: some 2 ms worth
+_size_of: Final = attrgetter("size")
 
 # ---- Writes --------------------------------------------------------------------------------------
 
@@ -60,7 +62,7 @@ def propose(
 
 def written(requests: Sequence[Request], pending: Pending) -> Sequence[Request]:
     """Give each request its results. Returns those that are done: there may be no writes for a moment."""
-    results = results_of(pending, sum(request.size for request in requests))
+    results = results_of(pending, sum(map(_size_of, requests)))
     are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
     done, begin = [], 0
     for request in requests:
