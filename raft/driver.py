@@ -157,8 +157,8 @@ class Driver:
         if self.callers.has_hurried:
             self._tell_hurried()
         lent_s = self.loop.lend()
-        if self.core.role is not Role.LEADER and not self.loop.has_clients:
-            self.writer.write_if_quick()  # a leader waits for the answer, and nobody else for the loop
+        if self._may_wait_for_disk:
+            self.writer.write_if_quick()
         self.applier.apply_committed()
         if not self.loop.take_back(lent_s):
             return None
@@ -181,6 +181,18 @@ class Driver:
         if self.applier.has_work:
             return 0
         return soonest(next_s, program_s)
+
+    @property
+    def _may_wait_for_disk(self) -> bool:
+        """Whether the loop may write the log itself, which spares the time to wake another thread.
+
+        A leader has to hear its followers meanwhile. A follower may if it has no clients, or if they wait for
+        their own writes and none for a read.
+        """
+        if self.core.role is Role.LEADER:
+            return False
+        only_write = self.callers.writes.handed_count and not self.callers.reads.waiting
+        return bool(only_write) or not self.loop.has_clients
 
     def _tell_hurried(self) -> None:
         """Followers whose callers wait hear of a commit first: then they apply it while this leader does."""

@@ -2,7 +2,7 @@
 
 The core hands out one Ready at a time (``RaftCore.ready``): entries, term and vote to be written,
 and messages that may leave only afterwards. What gathers meanwhile is the next Ready: so one sync of
-the disk serves many clients. On a quick disk a follower without clients writes in the loop.
+the disk serves many clients. On a quick disk a follower mostly writes in the loop (``Driver.turn``).
 """
 
 from __future__ import annotations

@@ -210,6 +210,8 @@ class Writes:
         must not be done now. (If its first part is done, the rest has to be, too.)
         """
         recalled = [p for p in self._waiting if p.was_held and not p.results]
+        if not recalled:
+            return []
         self._remove(recalled)
         return ended(recalled, AskAgainError())
 
@@ -221,6 +223,8 @@ class Writes:
     def outdated(self, basis: int) -> list[Pending]:
         """End those that wait and whose callers knew less than this."""
         outdated = [pending for pending in self._waiting if pending.basis < basis]
+        if not outdated:
+            return []
         self._remove(outdated)
         return _refused(outdated, OutdatedError("the state has changed; try again"))
 

@@ -1,21 +1,25 @@
 """The order of steps, in the driver and where it moves states.
 
-Each of these was found missing by a mutant that no other test noticed (see
+Most of these were found missing by a mutant that no other test noticed (see
 ``tests/mutants/table.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from raft.core import RaftCore
-from raft.entries import HardState
+from raft.entries import Entry, HardState
 from raft.founding import fit_log
 from raft.inbox import _NOT_FOR_THE_CORE
 from raft.links import PeerLink
+from raft.loop import Loop
 from raft.membership import MemberId, Membership, Snapshot
 from raft.messages import (
     AppendEntries,
@@ -27,6 +31,7 @@ from raft.messages import (
 from tests.raft.support.keys import command
 from tests.raft.support.log_files import entry, open_log
 from tests.raft.support.trio import QUICK, Server, Trio
+from tests.raft.support.waits import eventually
 
 
 @pytest.fixture
@@ -114,6 +119,81 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
 
     trio.await_applied(index)
     assert not refused
+
+
+# ---- The driver: a follower's callers wait no longer than they have to ---------------------------
+
+
+@pytest.mark.slow
+def test_write_of_a_follower_when_it_is_committed_then_it_hears_that_before_the_leader_applies(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So both apply at the same time."""
+    leader = trio.start().leader()
+    follower, other = trio.others(leader)
+    trio.await_applied(leader.set("k", "1"))
+    log = leader.driver.core.log
+    index = log.last_index + 2  # behind its mark
+    steps: list[str] = []
+    put, apply = PeerLink.put, leader.machine.apply
+
+    def noted_put(link: PeerLink, message: Message) -> None:
+        is_told = isinstance(message, AppendEntries) and message.commit_index >= index
+        if is_told and message.to == follower.member.member_id:
+            steps.append("told")
+        put(link, message)
+
+    def noted_apply(entries: Sequence[Entry]) -> list[object]:
+        steps.append("applied")
+        return apply(entries)
+
+    def after_the_leader(
+        append: Callable[..., None], state: HardState | None, entries: Sequence[Entry]
+    ) -> None:
+        if entries:  # so the commit comes with an answer, and not in the middle of a turn
+            eventually(lambda: log.stable_index >= index, "the leader has written it")
+        append(state, entries)
+
+    monkeypatch.setattr(PeerLink, "put", noted_put)
+    monkeypatch.setattr(leader.machine, "apply", noted_apply)
+    for server in (follower, other):
+        monkeypatch.setattr(server.disk, "append", partial(after_the_leader, server.disk.append))
+
+    follower.node.propose([command("SET", "k", "2")], may_follow=True)
+
+    trio.await_applied(index)
+    assert steps[0] == "told"
+    assert "applied" in steps
+
+
+@pytest.mark.slow
+def test_log_of_a_follower_with_clients_is_written_by_the_loop_only_for_their_own_writes(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise their reads would wait for the disk whenever somebody writes at the leader."""
+    monkeypatch.setattr("raft.log_writer.QUICK_S", math.inf)
+    leader = trio.start().leader()
+    follower = trio.others(leader)[0]
+    threads: set[str] = set()
+    append = follower.disk.append
+
+    def noted(state: HardState | None, entries: Sequence[Entry]) -> None:
+        if entries:
+            threads.add(threading.current_thread().name)
+        append(state, entries)
+
+    monkeypatch.setattr(Loop, "has_clients", True)
+    trio.await_applied(leader.set("k", "1"))
+    monkeypatch.setattr(follower.disk, "append", noted)
+
+    for _ in range(20):
+        trio.await_applied(leader.set("k", "2"))
+    eventually(lambda: threads, "the follower has written some")
+    assert threads == {"raft-log-writer"}
+
+    for _ in range(20):
+        follower.node.propose([command("SET", "k", "3")], may_follow=True)
+    assert "raft-loop" in threads
 
 
 # ---- States: what is old, repeated or not saved ------------------------------------------------
