@@ -214,6 +214,8 @@ class Driver:
             self.calls.popleft()()
         return True
 
+    # ---- Caller holds the lock -----------------------------------------------------------------
+
     def _replicate_locked(self) -> float | None:
         """Queue what is due for the followers; see ``turn`` for the result."""
         if self.core.role is not Role.LEADER:
@@ -225,8 +227,6 @@ class Driver:
         hurried = self.callers.take_hurried()
         self.replicator.queue_due_locked(tells_commit=not flows, hurried=hurried)
         return COMMIT_NEWS_S if flows else None
-
-    # ---- Caller holds the lock -----------------------------------------------------------------
 
     def follow_locked(self) -> None:
         """After each change of the core, before the lock is let go of: see who may go on, or must end."""
@@ -282,6 +282,8 @@ class Driver:
         self.links.put(ready.messages)
         if self.config.async_replication and core.role is Role.LEADER:
             self.callers.finish(self.callers.writes.durable(core.log.stable_index))
+        if self.callers.has_hurried:
+            self._replicate_locked()  # they need not wait for the loop to wake
         if self.calls or core.log.commit_index > self.applier.applied_index:
             self.loop.wake()
         return self.links.take_due()
