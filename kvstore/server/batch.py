@@ -61,7 +61,9 @@ class Batch:
         # ``users_index`` and ``told_users`` before what comes in now is checked.
         self._known = 0, 0
         self._leader_changes = 0  # that the node had seen when these were looked at last
-        self._plain_writes: bool | None = None  # not known yet in this turn
+        # Whether plain ones need no further check. Asked once in a turn; None: not yet in this one.
+        self._plain_reads: bool | None = None
+        self._plain_writes: bool | None = None
 
     # ---- What comes in ----
 
@@ -100,7 +102,10 @@ class Batch:
         if request.size > RUN_REQUESTS_MAX:
             return False
         if way == "read":
-            if client.is_readonly and connection.executor.state.reads_stale:
+            if self._plain_reads is None:
+                self._plain_reads = self._service.store.moved_away is None
+            is_stale = client.is_readonly and connection.executor.state.reads_stale
+            if is_stale or not self._plain_reads:
                 return False
             self._add_read(connection, request)
             return True
@@ -108,7 +113,6 @@ class Batch:
             pipeline = self._service.blocked_clients.pipeline(client.database)
             if any(map(pipeline.is_cut_before, run)):
                 return False  # those who wait come between these
-        # Asked once in a turn: whether there is no shortage, and no upgrade.
         if self._plain_writes is None:
             self._plain_writes = self._service.takes_plain_writes()
         if self._plain_writes:
@@ -173,7 +177,7 @@ class Batch:
 
     def start(self) -> None:
         """Propose the writes, and ask for the reads. Requests that are refused go back."""
-        self._plain_writes = None
+        self._plain_reads = self._plain_writes = None
         if self._leader_changes != self._service.node.driver.leader_changes:
             self._leader_changes = self._service.node.driver.leader_changes
             for blind in [*self._writes]:

@@ -23,6 +23,7 @@ from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES, KeyValueStore
 from kvstore.state.transactions import Basis, encode_exec
 from kvstore.version import HANDOVER_LEVEL, PROGRAM
+from raft.errors import NoLeaderError
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 
@@ -181,6 +182,20 @@ def test_keys_have_moved_then_clients_learn_where_each_one_is(client: Any) -> No
     rows = client.execute_command("CLUSTER", "SLOTS")
     assert [row[:2] for row in rows] == [[0, 8191], [8192, 16383]]
     assert [row[2][:2] for row in rows] == [["10.0.0.1", 7001], ["10.0.0.2", 7002]]
+
+
+@pytest.mark.parametrize("name", ["GET", "STRLEN", "INCR"])
+def test_keys_have_moved_then_no_other_node_is_needed_to_say_so(
+    node: PromptNode, client: Any, name: str
+) -> None:
+    """The old nodes are shut down one by one, and the last one has no majority."""
+    hand_over(client)
+
+    with mock.patch.object(node, "read_later") as read, pytest.raises(redis.exceptions.MovedError):
+        read.side_effect = NoLeaderError("the others are gone")
+        client.execute_command(name, "k1")
+
+    assert not read.called
 
 
 def test_keys_have_moved_then_exec_fails_whole(client: Any) -> None:
