@@ -164,6 +164,8 @@ class Callers:
 
     def take_hurried(self) -> set[MemberId]:
         """The followers that have to hear at once what is committed."""
+        if not self._awaited:
+            return set()
         commit_index = self._core.log.commit_index
         hurried = {m for m, index in self._awaited.items() if index <= commit_index}
         for member_id in hurried:

@@ -136,8 +136,7 @@ class Proposals:
         for group in grouped_sets(sets):
             payloads.append(encode_sets(now_ms, group))
             sets_bytes += len(group.data)
-            if now_ms:
-                store.expect(payloads[-1], now_ms, group)
+            store.expect_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):
             for payload, batch in encode_batches(now_ms, writes, level):
                 if now_ms:

@@ -207,15 +207,22 @@ def stamp_of(data: bytes) -> int:
     return int(now_ms)
 
 
-def decode_sets(data: bytes) -> tuple[int, PlainSets] | None:
-    """The opposite of ``encode_sets``; None if this is something else."""
+def decode_sets(
+    data: bytes, known: dict[bytes, PlainSets] | None = None
+) -> tuple[int, PlainSets] | None:
+    """The opposite of ``encode_sets``; None if this is something else.
+
+    If they are ``known`` by their bytes, they are taken out of that.
+    """
     at = _BATCH_HEADER.size
     if data[:1] != b"\x04" or data[at : at + 1] != b"\x04":
         return None
     now_ms, count, words_count = _batch_header(data)
     body = data[at + 1 :]
-    sets = plain_sets(body, body.split(CRLF))
-    if not sets or len(sets) != count or words_count != SET_WORDS * count:
+    sets = known.pop(body, None) if known else None
+    if sets is None:
+        sets = plain_sets(body, body.split(CRLF))
+    if sets is None or not 0 < len(sets.keys) == count or words_count != SET_WORDS * count:
         return None
     return now_ms, sets
 

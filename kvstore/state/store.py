@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
 from kvstore.commands.dispatch import ENTRIES, check, function_of, require_known
@@ -110,6 +110,7 @@ DELIVERY: Final = b"delivery "
 
 # What a command came to: the reply, and the revision of the state after it.
 Result = tuple[Reply, int]
+_Decoded = TypeVar("_Decoded")
 
 
 class Agreement(NamedTuple):
@@ -197,7 +198,7 @@ class KeyValueStore:
         self._flushed: Sequence[Keyspace | Blocks] = ()  # those that it saves
         # What ``decode_payload`` would give for some entries to come.
         self._expected: dict[bytes, tuple[int, Sequence[Write]]] = {}
-        self._expected_sets: dict[bytes, tuple[int, PlainSets]] = {}  # and ``decode_sets``
+        self._expected_sets: dict[bytes, PlainSets] = {}  # and ``decode_sets``, by their bytes
         # What replicas follow, if there are any. Called when another one has begun, or none is left.
         self.stream: ReplicaStream | None = None
         self.on_stream: Callable[[], None] = lambda: None
@@ -240,18 +241,16 @@ class KeyValueStore:
 
     # ---- Entries of the log --------------------------------------------------------------------
 
-    def expect(self, data: bytes, now_ms: int, writes: Sequence[Write] | PlainSets) -> None:
+    def expect(self, data: bytes, now_ms: int, writes: Sequence[Write]) -> None:
         """This node is about to propose these writes as ``data``: it need not decode them again.
 
         From any thread, without the store lock.
         """
-        expected: dict[bytes, Any] = (
-            self._expected_sets if type(writes) is PlainSets else self._expected
-        )
-        if len(expected) >= EXPECTED_MAX:
-            expected.clear()  # some were never committed, or their bytes have come twice
-        if len(data) <= BATCH_BYTES_MAX:
-            expected[data] = now_ms, writes
+        _keep(self._expected, data, (now_ms, writes))
+
+    def expect_sets(self, sets: PlainSets) -> None:
+        """The same for plain SETs, whatever stamp they get: a secondary leaves that to the primary."""
+        _keep(self._expected_sets, sets.data, sets)
 
     def apply(self, index: int, data: bytes) -> list[Result]:
         """Do the commands in ``data``, which is entry ``index`` of the log: a result for each.
@@ -263,8 +262,7 @@ class KeyValueStore:
 
     def set_together(self, index: int, data: bytes) -> list[Result]:
         """``apply`` an entry of plain SETs, which are done in one go; no result if it is another one."""
-        expected = self._expected_sets.pop(data, None) if self._expected_sets else None
-        found = expected or decode_sets(data)
+        found = decode_sets(data, self._expected_sets)
         if found is None:
             return []
         now_ms, sets = found
@@ -882,6 +880,13 @@ class KeyValueStore:
         except NoSessionError:
             return 0
         return 1
+
+
+def _keep(expected: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
+    if len(expected) >= EXPECTED_MAX:
+        expected.clear()  # some were never committed, or their bytes have come twice
+    if len(data) <= BATCH_BYTES_MAX:
+        expected[data] = decoded
 
 
 def _weighted(keys: Keyspace | Blocks) -> tuple[int, Keyspace | Blocks]:

@@ -231,7 +231,7 @@ def test_sets_when_the_node_has_proposed_them_itself_then_its_state_is_that_of_t
     (sets,), stores = grouped_sets(runs), (new_store(), new_store())
     data = encode_sets(NOW, sets)
 
-    stores[0].expect(data, NOW, sets)
+    stores[0].expect_sets(sets)
     results = [store.apply(store.applied_index + 1, data) for store in stores]
 
     assert (results[0], stores[0].state_hash) == (results[1], stores[1].state_hash)
