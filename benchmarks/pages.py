@@ -329,6 +329,17 @@ def queue_commands(figures: Figures) -> str:
     return markdown(heads, rows)
 
 
+def secondary(figures: Figures) -> str:
+    """One connection at the primary, and at a secondary."""
+    rows = []
+    for title, run in figures["workloads"].items():
+        low, median, high = (f"{ratio:.2f}" for ratio in run["ratio_quartiles"])
+        speeds = short(run["primary_rps"]), short(run["secondary_rps"])
+        rows.append([title, *speeds, median, f"{low} to {high}"])
+    heads = ["requests/s", "at the primary", "at a secondary", "ratio", "half of the rounds"]
+    return markdown(heads, rows)
+
+
 def pipelines(figures: Figures) -> str:
     """What clients send in one go, in two versions of this store."""
     old, new = figures["versions"]
@@ -499,6 +510,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "redis_clients": redis_clients,
     "queues": queues,
     "queue_commands": queue_commands,
+    "secondary": secondary,
     "pipelines": pipelines,
     "collection_costs": collection_costs,
     "applications": applications,
