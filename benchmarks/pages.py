@@ -336,7 +336,7 @@ def secondary(figures: Figures) -> str:
         low, median, high = (f"{ratio:.2f}" for ratio in run["ratio_quartiles"])
         speeds = short(run["primary_rps"]), short(run["secondary_rps"])
         rows.append([title, *speeds, median, f"{low} to {high}"])
-    heads = ["requests/s", "at the primary", "at a secondary", "ratio", "half of the rounds"]
+    heads = ["requests/s", "at the primary", "at a secondary", "ratio", "25th to 75th percentile"]
     return markdown(heads, rows)
 
 
