@@ -283,7 +283,7 @@ class Driver:
         if self.config.async_replication and core.role is Role.LEADER:
             self.callers.finish(self.callers.writes.durable(core.log.stable_index))
         if self.callers.has_hurried:
-            self._replicate_locked()  # they need not wait for the loop to wake
+            self._replicate_locked()  # tell waiting followers now, before the loop wakes
         if self.calls or core.log.commit_index > self.applier.applied_index:
             self.loop.wake()
         return self.links.take_due()

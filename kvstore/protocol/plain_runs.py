@@ -62,7 +62,7 @@ class PlainSets(PlainRun):
         self, data: bytes, names: list[bytes], keys: list[bytes], values: list[bytes]
     ) -> None:
         self.data = data
-        self._names = names  # here, as the call of ``super`` takes longer than all of this
+        self._names = names  # set here to save a call of ``super().__init__``
         self.keys = keys
         self.values = values
 

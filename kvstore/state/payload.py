@@ -212,7 +212,7 @@ def decode_sets(
 ) -> tuple[int, PlainSets] | None:
     """The opposite of ``encode_sets``; None if this is something else.
 
-    If they are ``known`` by their bytes, they are taken out of that.
+    ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from it.
     """
     at = _BATCH_HEADER.size
     if data[:1] != b"\x04" or data[at : at + 1] != b"\x04":
