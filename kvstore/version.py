@@ -17,6 +17,7 @@ release is enough: those that are missing here were never released.
 | 4 | 0.4.0 | revisions, cluster time, entries that hold many commands, databases, transactions, eviction, users, secrets |
 | 6 | 0.5.0 | envelopes around writes, deadlines that stay in Unix time, values that change in part, writes and scripts through any node |
 | 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, scripts that any node can end and whose calls any node can show, pipelines of scripts as one job, questions to all nodes, places for the ids of clients, settings for the whole cluster, loaded scripts in the state, nodes that tell each other which keys are used, long commands in parts, a witness |
+| 8 | 0.7.0 | conditions of SET and DELEX, DELIFEQ, XACKDEL, XDELEX, XNACK, CLAIM of XREADGROUP, a new random draw for each SPOP of an entry |
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from typing import Final
 
 from raft.messages import Program
 
-VERSION: Final = "0.6.0"
-PROGRAM: Final = Program(level=7, version=VERSION)
+VERSION: Final = "0.7.0"
+PROGRAM: Final = Program(level=8, version=VERSION)
 
 USERS_LEVEL: Final = 4  # with all that 0.4.0 has brought: before it, a cluster is at level 1
 ENVELOPES_LEVEL: Final = 6

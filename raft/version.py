@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import Final
 
-VERSION: Final = "0.6.0"
+VERSION: Final = "0.7.0"
 PROTOCOL: Final = 7
 
 FORWARDING_PROTOCOL: Final = 6

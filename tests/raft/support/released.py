@@ -25,6 +25,7 @@ RELEASED: Final = {
     "0.1.0": Release("4b0cb43", 1),
     "0.4.0": Release("e7266ee", 4),
     "0.5.0": Release("de6a4be", 6),
+    "0.6.0": Release("db8d712", 7),
 }
 
 
