@@ -40,6 +40,7 @@ from kvstore.data import (
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import fits, printable, wrong_arity
 from kvstore.protocol.command import Command
+from kvstore.protocol.redis_names import module_hint
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import SESSION_WORDS, check_eval
 
@@ -89,7 +90,9 @@ def _unknown_command_text(argv: Argv) -> str:
         if len(args) >= 128:
             break
         args += f"'{printable(arg[: 128 - len(args)])}' "
-    return f"unknown command '{printable(argv[0])}', with args beginning with: {args}"
+    # Libraries probe for modules by Redis' text, so the hint comes after it.
+    hint = module_hint(argv[0])
+    return f"unknown command '{printable(argv[0])}', with args beginning with: {args}{hint}"
 
 
 _NAMES: Final = {word: command.name for word, command in REQUESTS.items()}

@@ -1,0 +1,63 @@
+"""Commands of Redis modules get Redis' error for an unknown command, and a pointer to the manual."""
+
+from __future__ import annotations
+
+import json
+import socket
+
+import pytest
+import redis
+
+from kvstore import manual
+from kvstore.commands import registry
+from kvstore.errors import BadRequestError
+from kvstore.server.listener import TCPServer
+from tests.support.cluster import PATIENCE_S
+from tests.support.prompt_node import client_of
+
+
+def error_of(*argv: bytes) -> str:
+    with pytest.raises(BadRequestError) as failure:
+        registry.lookup(argv)
+    return str(failure.value)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "JSON.SET",
+        "json.get",
+        "FT._LIST",
+        "BF.ADD",
+        "Cf.add",
+        "CMS.INFO",
+        "TOPK.ADD",
+        "TDIGEST.ADD",
+        "TS.ADD",
+    ],
+)
+def test_module_command_when_sent_then_the_hint_follows_the_text_of_redis(name: str) -> None:
+    text = error_of(name.encode(), b"k")
+
+    assert text.startswith(f"unknown command '{name}', with args beginning with: 'k' ")
+    assert text.endswith(manual.MISSING)
+
+
+@pytest.mark.parametrize("name", ["JSON", "TSX.ADD", ".", "GETT"])
+def test_unknown_command_when_no_module_has_it_then_there_is_no_hint(name: str) -> None:
+    assert error_of(name.encode()) == f"unknown command '{name}', with args beginning with: "
+
+
+def test_module_command_when_sent_alone_in_multi_or_as_text_then_it_has_the_hint(
+    server: TCPServer,
+) -> None:
+    with client_of(server) as client:
+        with pytest.raises(redis.ResponseError, match="What is missing"):
+            client.execute_command("JSON.SET", "k", "$", "x" * 1000)
+        with pytest.raises(redis.ResponseError, match="What is missing"):
+            client.pipeline().set("a", 1).execute_command("BF.ADD", "k", "x").execute()
+        assert client.get("a") is None
+    with socket.create_connection(server.socket.getsockname(), PATIENCE_S) as sock:
+        sock.sendall(b"FT.SEARCH index word\n")
+        with sock.makefile() as replies:
+            assert json.loads(replies.readline())["message"].endswith(manual.MISSING)
