@@ -22,7 +22,7 @@ from kvstore.server.request import Mixed, Request, Together, Way, WholeTransacti
 from kvstore.service.clients import Client
 from kvstore.service.proposals import with_id
 from kvstore.state.transactions import CommandQueue
-from kvstore.version import PROGRAM
+from kvstore.version import STEPS_LEVEL
 
 # A run that is longer is proposed in several.
 RUN_REQUESTS_MAX: Final = 1024
@@ -109,6 +109,9 @@ class _Pipeline:
         self._items = items
         self._may_all = client.may_all
         self._may_join = _may_join(client)
+        # During an upgrade, each command's level has to be checked.
+        level = client.service.store.agreement.level
+        self._check = allowed if self._may_join and level >= registry.COMMANDS_LEVEL else admit
         self._may_transact = _may_transact(client)
         self._cuts = client.service.blocked_clients.pipeline(client.database)
         self._row: Command | KVError = first  # that of the next one
@@ -190,7 +193,7 @@ class _Pipeline:
         item = self._items[at]
         if self._may_all and type(item) is list and len(item) == 1 and item[0] in _AROUND:
             return _AROUND[item[0]]
-        return allowed(self._client, item) if self._may_join else admit(self._client, item)
+        return self._check(self._client, item)
 
     def _take_transaction(self) -> bool:
         """Take MULTI, requests for the store alone, and EXEC. False: it is not as simple as that.
@@ -268,12 +271,12 @@ def _may_join(client: Client) -> bool:
     """Whether requests that go different ways may be done together.
 
     Not if they go to a secondary's own state, or pushes have their place among the replies, or the client keeps
-    what it reads, or writes have to wait, or a member runs an older version. And while memory is used up, each
+    what it reads, or writes have to wait, or a member runs a version before 0.6.0. And while memory is used up, each
     request needs to know what those before it have freed.
     """
     service = client.service
     is_quiet = client.outbox is None and client.cache is None and not service.pause.is_on
-    is_known = service.store.agreement.level >= PROGRAM.level
+    is_known = service.store.agreement.level >= STEPS_LEVEL
     has_room = service.shortage() is None and not service.store.moved_away
     return is_quiet and is_known and has_room and not client.is_readonly
 

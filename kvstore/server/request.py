@@ -151,6 +151,9 @@ class Mixed(Request):
     Without scripts they stand in the log, where the reads see what they would see alone. If each write had to be
     applied before the next request is looked at, a pipeline that has SET and GET in turn would take as long as its
     requests one by one. With scripts all of them are one job. Calls are done when their turn to be answered comes.
+
+    If the outcome of the writes is unknown, the reads fail with the same error. A read that ran afterwards could
+    see a write that follows it in the pipeline.
     """
 
     __slots__ = ("_groups", "_ways", "calls_count", "reads_count")
@@ -186,6 +189,8 @@ class Mixed(Request):
             found = next(results)[0] if way == "read" else None
             if isinstance(found, list):
                 yield [(reply, 0) for reply in found]
+            elif isinstance(found, KVError) and not found.definite:
+                yield [(found, 0)] * len(group)
             else:  # it is not for the log, or has no result there
                 yield [NOT_DONE] * len(group)
 
@@ -212,13 +217,17 @@ class Mixed(Request):
         self.results = [(error, 0) if way == "script" else NOT_DONE for way in self._ways]
 
     def refused(self) -> Sequence[Argv]:
-        return [argv for argv, way in zip(self.run, self._ways, strict=True) if way in _CHANGING]
+        return [*compress(self.run, self._failed())]
 
     def replies(self) -> Sequence[Result]:
         if self.error is None:
             return self.results
-        error = self.error, 0  # of the writes and scripts: the rest can be done all the same
-        return [error if way in _CHANGING else NOT_DONE for way in self._ways]
+        return [(self.error, 0) if has_failed else NOT_DONE for has_failed in self._failed()]
+
+    def _failed(self) -> Iterator[bool]:
+        """For each command, whether ``error`` is its reply. The others can still run."""
+        is_unknown = self.error is not None and not self.error.definite
+        return (way in _CHANGING or (is_unknown and way == "read") for way in self._ways)
 
     def used(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         done = zip(self.run, self._ways, self.results, strict=False)

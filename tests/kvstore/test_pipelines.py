@@ -32,7 +32,7 @@ from kvstore.server.replicated_state import HOLD_S
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
 from kvstore.state.payload import decode_payload
-from kvstore.version import PROGRAM, USERS_LEVEL
+from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
 from raft.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.waiting import Pending
 from tests.support.cluster import PATIENCE_S, eventually
@@ -126,14 +126,17 @@ def test_replies_when_requests_come_together_or_apart_are_the_same(
             assert read_one(node.store, [b"GET", b"a"], 0) == b"1"
 
 
-def test_reads_between_writes_share_their_entry(server: TCPServer, node: PromptNode) -> None:
+@pytest.mark.parametrize("level", [STEPS_LEVEL, PROGRAM.level])
+def test_reads_between_writes_share_their_entry(
+    server: TCPServer, node: PromptNode, level: int
+) -> None:
     """To wait for each write before the next read would take thirty times as long as writes alone.
 
-    Many reads together are not worth a place in the log. It is so too while a member runs an older version
-    that knows all commands: an upgrade makes nobody wait.
+    Many reads together are not worth a place in the log. It is so too while a member runs 0.6.0: an
+    upgrade makes nobody wait.
     """
-    agree_on(node.store, registry.COMMANDS_LEVEL)
-    assert server.service.takes_plain_writes()
+    agree_on(node.store, level)
+    assert server.service.takes_plain_writes() == (level >= registry.COMMANDS_LEVEL)
     pairs = [(f"SET a {n}", "GET a", "GETS a", "INCR a", "TTL a") for n in range(10, 60)]
     sent = requests(*itertools.chain(*pairs), *["GET a"] * 1000, "SET a 1", "GET a")
     before = len(node.entries)
@@ -233,10 +236,10 @@ def test_reads_between_writes_while_there_is_no_primary_wait_once_for_all(
         client.sendall(b"".join(requests("SET a 1", "GET a") * 50))
         codes = [replies.readline().split()[0] for _ in range(100)]
 
-    assert codes[1::2] == [b"-LOADING"] * 50
-    assert len(set(codes[::2])) == 1
+    is_unknown = isinstance(error, OutcomeUnknownError)
+    assert codes == [b"-UNKNOWN" if is_unknown else b"-LOADING"] * 100
     assert propose.call_count == 1
-    assert clock_s[0] == HOLD_S
+    assert clock_s[0] == (0 if is_unknown else HOLD_S)
 
 
 def test_requests_behind_one_that_was_refused_are_not_done_when_there_is_a_primary_again(
@@ -344,7 +347,7 @@ def test_messages_between_writes_are_sent_after_these_and_hold_them_up_no_more_t
 def test_reads_between_writes_when_the_outcome_is_unknown_then_no_write_is_proposed_again(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """It may be done. The reads are answered all the same."""
+    """It may be done."""
     agree_on(node.store, PROGRAM.level)
     node.loses_leadership = True
     with connect(server) as client, client.makefile("rb") as replies:
@@ -352,8 +355,44 @@ def test_reads_between_writes_when_the_outcome_is_unknown_then_no_write_is_propo
 
         answers = [replies.readline().split()[0] for _ in range(5)]
 
-    assert answers == [b"-UNKNOWN", b"$-1", b"-UNKNOWN", b"$-1", b"-UNKNOWN"]
+    assert answers == [b"-UNKNOWN"] * 5
     assert sum(data.count(b"INCR") for data in node.entries) == 3
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        {"GET a": "-UNKNOWN", "SET a new": "-UNKNOWN"},
+        {"SET b 1": "-UNKNOWN", "EXISTS a": "-UNKNOWN", "TTL a": "-UNKNOWN", "DEL a": "-UNKNOWN"},
+        {"GET a": "-UNKNOWN", "PING": "+PONG", "SET a new": "-UNKNOWN"},  # on the client's thread
+        {
+            "GET a": "-UNKNOWN", "MULTI": "+OK", "SET a new": "+QUEUED", "SET b 1": "+QUEUED",
+            "EXEC": "-UNKNOWN",
+        },
+        {"SET b 1": "-UNKNOWN", "GET a": "-UNKNOWN", "EVAL redis.call('del','a') 0": "-UNKNOWN"},
+    ],
+    ids=["get", "several reads", "with a call", "transaction", "script"],
+)
+def test_read_before_a_write_that_is_applied_but_unknown_then_it_does_not_see_that_write(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, lines: dict[str, str]
+) -> None:
+    """The entry commits just after its proposal has timed out."""
+    if any(line.startswith("EVAL") for line in lines):
+        pytest.importorskip("lupa")
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"SET", b"a", b"old")
+    apply = node._apply
+
+    def apply_too_late(payloads: Sequence[bytes], pending: Pending) -> None:
+        apply(payloads, pending)
+        pending.results, pending.error = [], OutcomeUnknownError("no majority in time")
+
+    monkeypatch.setattr(node, "_apply", apply_too_late)
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(requests(*lines)))
+
+        assert [replies.readline().split()[0].decode() for _ in lines] == [*lines.values()]
+    assert read_one(node.store, [b"GET", b"a"], 0) != b"old"
 
 
 @pytest.mark.slow

@@ -128,6 +128,8 @@ class PromptNode(RaftNode):
             made = threading.Event()
             self.call_soon(made.set)
             made.wait(PATIENCE_S)
+        if pending.error is not None:
+            raise pending.error
         return pending
 
     def _pending(self, last: int, on_done: Callable[[Pending], None] = lambda _: None) -> Pending:
