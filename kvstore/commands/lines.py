@@ -83,21 +83,32 @@ class LineScanner:
     bytes_needed = 0  # always a newline
     is_amid_request = False  # a line is taken whole
 
-    def __init__(self, request_bytes_max: int) -> None:
+    def __init__(self, request_bytes_max: int, advice: str = "") -> None:
+        self.set_limit(request_bytes_max, advice)
+        self._request_start = 0  # in the buffer of the last ``scan``
+
+    def set_limit(self, request_bytes_max: int, advice: str) -> None:
+        """Change the size limit. ``advice`` ends its error."""
+        self._advice = advice and f": {advice}"
         self._request_bytes_max = request_bytes_max
         self._limit = min(LINE_BYTES_MAX, request_bytes_max)
         self.line_bytes_max = self._limit
 
+    def rewind(self) -> int:
+        """The offset of the line at which ``scan`` raised, in that call's buffer."""
+        return self._request_start
+
     def scan(self, buffer: bytes, items: list[Item]) -> int:
         at = 0
         while at < len(buffer):
+            self._request_start = at
             end = buffer.find(b"\n", at)
             length = (end if end >= 0 else len(buffer)) - at
             limit = self._limit
             if length > limit and _TAKES_REST.match(buffer, at):
                 limit = self._request_bytes_max
             if length > limit:
-                raise TooLargeError(f"the request is larger than {limit} bytes")
+                raise TooLargeError(f"the request is larger than {limit} bytes{self._advice}")
             if end < 0:
                 self.line_bytes_max = limit
                 break

@@ -8,6 +8,9 @@ Rule 1: nothing is allocated because a header claims it. Memory follows the byte
 Rule 2: the time is linear in the bytes, whatever the sender does.
 Rule 3: a faulty request is an item in its place, a KVError among the requests. After a fault that
 leaves no way to find the next request, ``broken`` is set: answer what there is, then close.
+Rule 4: an unauthenticated client has a small size limit, which ends with its login. The parser can't
+know whether a login succeeds. So it pauses at a request beyond that limit until the requests before
+it are answered.
 
 No I/O. Used by ``kvstore/server/connection.py``. Read on in ``kvstore/commands/registry.py``.
 """
@@ -21,9 +24,11 @@ from kvstore.commands import registry
 from kvstore.commands.lines import LineScanner, split_line
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.parser import LINE_BYTES_MAX, HangUpError, Item, Parser
-from kvstore.protocol.resp import SEND_PARTS, RequestScanner, scan_whole
+from kvstore.protocol.resp import RequestScanner, scan_whole
 
 Language = Literal["resp", "lines"]
+
+UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 
 
 class RequestParser(Parser):
@@ -32,14 +37,24 @@ class RequestParser(Parser):
     def __init__(self, request_bytes_max: int) -> None:
         super().__init__()
         self.language: Language | None = None  # None: too little has come to tell
-        self._request_bytes_max, self._way_out = request_bytes_max, SEND_PARTS
+        self.is_paused = False  # rule 4: answer the items, then call ``take`` again
+        self._is_authenticated = True
+        self._authenticated_bytes_max = request_bytes_max
+        self._request_bytes_max, self._advice = request_bytes_max, ""
         self._scanner: RequestScanner | LineScanner | None = None  # of that language
 
-    def allow(self, request_bytes_max: int, way_out: str = SEND_PARTS) -> None:
-        """From the next request on another limit holds. ``way_out`` says what to do beyond it."""
-        self._request_bytes_max, self._way_out = request_bytes_max, way_out
-        if self._scanner is not None and not self._scanner.is_amid_request:
-            self._scanner = self._new_scanner()
+    def set_authenticated(self, is_authenticated: bool) -> None:
+        """Choose the size limit for all requests that are not complete yet."""
+        if is_authenticated == self._is_authenticated:
+            return
+        self._is_authenticated = is_authenticated
+        if is_authenticated:
+            self._request_bytes_max, self._advice = self._authenticated_bytes_max, ""
+        else:
+            self._request_bytes_max = min(UNAUTHENTICATED_BYTES_MAX, self._authenticated_bytes_max)
+            self._advice = "log in first"
+        if self._scanner is not None:
+            self._scanner.set_limit(self._request_bytes_max, self._advice)
 
     @property
     def has_partial(self) -> bool:
@@ -60,6 +75,7 @@ class RequestParser(Parser):
     def take(self) -> list[Item]:
         """All requests that are complete. A fatal fault is the last item, and sets ``broken``."""
         items: list[Item] = []
+        self.is_paused = False
         buffer = self._gather()
         if not buffer:
             return items
@@ -69,8 +85,12 @@ class RequestParser(Parser):
         try:
             used = scanner.scan(buffer, items)
         except KVError as error:
-            items.append(error)
-            self._break()
+            if items and not self._is_authenticated:
+                self._buffer, self._bytes_needed = buffer[scanner.rewind() :], 0
+                self.is_paused = True
+            else:
+                items.append(error)
+                self._break()
         except HangUpError:
             self._break()
         else:
@@ -90,13 +110,9 @@ class RequestParser(Parser):
         else:
             self._bytes_needed, self._line_bytes_max = 0, line_bytes_max
             return None
-        self._scanner = self._new_scanner()
+        scanner_type = RequestScanner if self.language == "resp" else LineScanner
+        self._scanner = scanner_type(self._request_bytes_max, self._advice)
         return self._scanner
-
-    def _new_scanner(self) -> RequestScanner | LineScanner:
-        if self.language == "lines":
-            return LineScanner(self._request_bytes_max)
-        return RequestScanner(self._request_bytes_max, self._way_out)
 
     def end(self) -> list[Item]:
         """The last request, when the client has closed its side: the last line may lack its newline.

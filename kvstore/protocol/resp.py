@@ -93,21 +93,33 @@ SEND_PARTS: Final = "send it in parts, and a value with APPEND"
 class RequestScanner:
     """Finds the requests in what a client sends, and remembers one that has only begun."""
 
-    def __init__(self, request_bytes_max: int, way_out: str = SEND_PARTS) -> None:
-        """``way_out`` says what to do about a request that is larger."""
-        self._way_out = way_out
+    def __init__(self, request_bytes_max: int, advice: str = "") -> None:
+        self.set_limit(request_bytes_max, advice)
         self.bytes_needed = 0
-        self.line_bytes_max = min(LINE_BYTES_MAX, request_bytes_max)
-        self._request_bytes_max = request_bytes_max
-        # A two-byte argument is 8 bytes on the wire and 43 in memory. Without a bound on their
-        # number a request could take many times its size.
-        self._argc_max = 1024 + request_bytes_max // 32
+        self._request_start = 0  # in the buffer of the last ``scan``
         # The request that has begun: its arguments so far, how many are missing, the length of the
         # next one (-1: its header has not come), and the bytes that the request had on the wire.
         self._argv: list[bytes] = []
         self._missing = 0
         self._bulk_bytes = -1
         self._request_bytes = 0
+
+    def set_limit(self, request_bytes_max: int, advice: str) -> None:
+        """Change the size limit, also for a request that has begun. ``advice`` ends its error."""
+        self._advice = advice or SEND_PARTS
+        self.line_bytes_max = min(LINE_BYTES_MAX, request_bytes_max)
+        self._request_bytes_max = request_bytes_max
+        # A two-byte argument is 8 bytes on the wire and 43 in memory. Without a bound on their
+        # number a request could take many times its size.
+        self._argc_max = 1024 + request_bytes_max // 32
+
+    def rewind(self) -> int:
+        """Forget the request at which ``scan`` raised; returns its offset in that call's buffer.
+
+        Valid only if that call had appended an item, so that the request began in its buffer.
+        """
+        self._argv, self._missing, self._bulk_bytes = [], 0, -1
+        return self._request_start
 
     @property
     def is_amid_request(self) -> bool:
@@ -128,6 +140,7 @@ class RequestScanner:
             if self._missing:
                 at = self._scan_arguments(buffer, at, items)
             elif buffer[at] != 0x2A:  # "*"
+                self._request_start = at
                 at = self._scan_inline(buffer, at, items)
             elif may_split:
                 may_split = False
@@ -136,6 +149,7 @@ class RequestScanner:
                 at += sum(map(len, parts[:taken])) + 2 * taken
                 continue
             else:
+                self._request_start = at
                 at = self._begin_request(buffer, at)
             if at == start:
                 break
@@ -184,7 +198,7 @@ class RequestScanner:
             raise ProtocolError("Protocol error: invalid bulk length")
         self._request_bytes += len(header) + length + 4
         if self._request_bytes > self._request_bytes_max:
-            text = f"the request is larger than {self._request_bytes_max} bytes: {self._way_out}"
+            text = f"the request is larger than {self._request_bytes_max} bytes: {self._advice}"
             raise TooLargeError(text)
         return length
 

@@ -69,7 +69,6 @@ RECEIVE_BYTES: Final = 64 * 1024
 # While more of a request is to come: the more is done at once, the less each request costs.
 PIPELINE_BYTES: Final = 1024 * 1024
 HELD_S: Final = 0.05  # that a transaction waits for the rest of a request behind it
-STRANGER_BYTES_MAX: Final = 16 * 1024  # of a request, as long as a client has not logged in
 # Within this time a request that has begun must go on, a reply must be read, and the client's host
 # must show that it is there.
 STALL_S: Final = 60
@@ -151,8 +150,6 @@ class Connection:
         self._service.clients[self.client.id] = self.client
         self.client.await_pushes = self._await_pushes
         self._service.access.log_in_as_default(self.client)
-        if self.client.user is None:
-            self._parser.allow(STRANGER_BYTES_MAX, "log in first")
         self._service.statistics.connections_count += 1
         try:
             if isinstance(self._sock, TlsSocket):
@@ -218,21 +215,21 @@ class Connection:
     def _answer(self, *, is_sending: bool = True) -> None:
         """``is_sending``: the rest of a request that has begun is on its way."""
         items, self.items = self.items, []
-        if is_sending and self._parser.has_partial and not self._is_ending():
+        may_hold = is_sending and self.client.user is not None and not self._is_ending()
+        if may_hold and self._parser.has_partial:
             # What the client queues can wait for EXEC, to be done with what comes next.
             end = len(items) - begun_transaction(items)
             items, self.items = items[:end], items[end:]
-        was_stranger = self.client.user is None
         for replies in grouped(self.executor.answer(items)):
             self._send(replies)
         self._service.live_settings.answered(self.client.id)
-        if was_stranger and self.client.user is not None:
-            self._parser.allow(self._service.settings.request_bytes_max)
 
     def _read_the_rest(self) -> None:
         """If a request has begun to arrive, read on until none has."""
         while not self._is_ending():
-            if self._replies_to.has_received:
+            if self._parser.is_paused:
+                self._parse()
+            elif self._replies_to.has_received:
                 self._take(self._replies_to.take())
             elif self.items and not sends_soon(self._sock, HELD_S):
                 self._answer(is_sending=False)  # it may wait for the reply to MULTI
@@ -270,10 +267,17 @@ class Connection:
         if data:
             self._note_received(len(data))
             self._parser.feed(data)
-            items = self._parser.take()
+            self._parse()
         else:
             self._at_end = True
-            items = [] if self._reads_no_more else self._parser.end()
+            self._add([] if self._reads_no_more else self._parser.end())
+
+    def _parse(self) -> None:
+        """Add the complete requests, under the size limit that applies to this client now."""
+        self._parser.set_authenticated(self.client.user is not None)
+        self._add(self._parser.take())
+
+    def _add(self, items: list[Item]) -> None:
         self.client.language = self._parser.language
         if items:
             arrived(self.client, items)
@@ -293,13 +297,14 @@ class Connection:
             return True
         except OSError as error:  # a host that is silent may have lost its network alone
             data, self._was_reset = b"", isinstance(error, ConnectionError)
-        run = self._parser.take_whole(data) if self.state is _IDLE else []
+        parser = self._parser
+        run = parser.take_whole(data) if self.state is _IDLE else []
         if type(run) in PLAIN or run:
             self._note_received(len(data))
             arrived(self.client, run)
         else:
             self._take(data)
-        if self.state is not _IDLE or self._at_end or self._parser.broken:
+        if self.state is not _IDLE or self._at_end or parser.broken or parser.is_paused:
             self.items += run
             return False
         return join(self, run)

@@ -366,7 +366,10 @@ def test_reads_between_writes_when_the_outcome_is_unknown_then_no_write_is_propo
         {"SET b 1": "-UNKNOWN", "EXISTS a": "-UNKNOWN", "TTL a": "-UNKNOWN", "DEL a": "-UNKNOWN"},
         {"GET a": "-UNKNOWN", "PING": "+PONG", "SET a new": "-UNKNOWN"},  # on the client's thread
         {
-            "GET a": "-UNKNOWN", "MULTI": "+OK", "SET a new": "+QUEUED", "SET b 1": "+QUEUED",
+            "GET a": "-UNKNOWN",
+            "MULTI": "+OK",
+            "SET a new": "+QUEUED",
+            "SET b 1": "+QUEUED",
             "EXEC": "-UNKNOWN",
         },
         {"SET b 1": "-UNKNOWN", "GET a": "-UNKNOWN", "EVAL redis.call('del','a') 0": "-UNKNOWN"},
