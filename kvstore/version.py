@@ -17,7 +17,7 @@ release is enough: those that are missing here were never released.
 | 4 | 0.4.0 | revisions, cluster time, entries that hold many commands, databases, transactions, eviction, users, secrets |
 | 6 | 0.5.0 | envelopes around writes, deadlines that stay in Unix time, values that change in part, writes and scripts through any node |
 | 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, scripts that any node can end and whose calls any node can show, pipelines of scripts as one job, questions to all nodes, places for the ids of clients, settings for the whole cluster, loaded scripts in the state, nodes that tell each other which keys are used, long commands in parts, a witness |
-| 8 | 0.7.0 | conditions of SET and DELEX, DELIFEQ, XACKDEL, XDELEX, XNACK, CLAIM of XREADGROUP, a new random draw for each SPOP of an entry |
+| 8 | 0.7.0 | conditions of SET and DELEX, DELIFEQ, XACKDEL, XDELEX, XNACK, CLAIM of XREADGROUP, a new random draw for each SPOP of an entry, ACL rules that name commands of Redis 8 and Valkey 9 |
 """
 
 from __future__ import annotations
@@ -52,3 +52,4 @@ LOADED_SCRIPTS_LEVEL: Final = 7  # from here on all nodes have what SCRIPT LOAD 
 STEPS_LEVEL: Final = 7  # from here on the jobs of secondaries can have several steps
 PARTS_LEVEL: Final = 7  # from here on members speak protocol 7 of Raft: long commands are in parts
 WITNESS_LEVEL: Final = 7  # from here on a member may be a witness
+NEWER_RULES_LEVEL: Final = 8  # from here on ACL rules may name commands of Redis 8 and Valkey 9

@@ -18,7 +18,7 @@ import logging
 import threading
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Protocol
@@ -42,7 +42,7 @@ from kvstore.errors import (
     StrangerError,
     WrongPasswordError,
 )
-from kvstore.protocol.arguments import printable
+from kvstore.protocol.arguments import printable, whole_text
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv
 from kvstore.settings.config import Settings
@@ -243,8 +243,14 @@ class Access:
             self._users[name] = origin, user
         return user
 
+    def _parse_ahead(self, names: Iterable[str]) -> None:
+        """Fill the cache of ``find``, so that no large user is parsed under the lock of all logins."""
+        for name in names:
+            self.find(name)
+
     def log_in_as_default(self, client: Visitor) -> None:
         """Let a client that has shown no password yet be ``default``, if that needs none."""
+        self._parse_ahead([DEFAULT_USER])
         with self._lock:
             user = self.find(DEFAULT_USER)
             assert user is not None
@@ -273,8 +279,9 @@ class Access:
     ) -> float:
         """0, or how many seconds to wait before the password is looked at. Raises WrongPasswordError."""
         guess = hash_password(name + b" " + password)
+        self._parse_ahead([whole_text(name)])
         with self._lock:
-            user = self.find(name.decode("utf-8", "surrogateescape"))
+            user = self.find(whole_text(name))
             whose = client.link.host, "" if user is None else user.name
             if not has_waited and (pause_s := self._guesses.take_turn(whose, guess)):
                 return pause_s
@@ -299,16 +306,19 @@ class Access:
 
         A client is cut off if its user is gone, or may not listen to what the client listens to.
         """
+        self._parse_ahead({user.name for client in clients if (user := client.user) is not None})
         with self._lock:
             for client in clients:
                 if client.user is None:
                     continue
                 client.user = self.find(client.user.name)
-                if client.user is None:
-                    if not client.is_leaving:  # whoever deletes its own user gets the answer
-                        client.link.cut_off()
-                else:
-                    self.check_listener(client)
+                # Whoever deletes its own user gets the answer.
+                if client.user is None and not client.is_leaving:
+                    client.link.cut_off()
+        # Outside the lock, because this compiles the users' channel patterns.
+        for client in clients:
+            if client.user is not None:
+                self.check_listener(client)
 
     def check_listener(self, client: Visitor) -> None:
         """Cut a client off if it hears what it may not hear.

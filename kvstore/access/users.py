@@ -9,8 +9,10 @@ Rule 1: what no rule allows is forbidden.
 Rule 2: among the rules for commands the last one that speaks of a command decides.
 Rule 3: a user may do what one of its *selectors* allows alone, as ``(%R~config:* +get)``, besides what it
 may do by its other rules.
+Rule 4: one key pattern must grant all that a command does with a key. Two patterns do not add up.
 
-Pure. ``kvstore/access/access.py`` knows who is who on a node, ``kvstore/service/acl_commands.py`` has the commands.
+Pure. ``kvstore/access/command_rules.py`` has the rules for commands. ``kvstore/access/access.py`` knows who
+is who on a node, ``kvstore/service/acl_commands.py`` has the commands.
 """
 
 from __future__ import annotations
@@ -18,28 +20,26 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
+from kvstore.access.command_rules import allowed_by, is_allowed, is_newer, parse_rule, simplified
 from kvstore.commands import registry
 from kvstore.data.sort import sort_options
 from kvstore.data.strings import set_reads
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import printable
-from kvstore.protocol.command import NONE, Command
+from kvstore.protocol.arguments import printable, word_of
+from kvstore.protocol.command import Command
 from kvstore.protocol.patterns import Matcher, compile_glob, parts_of
-from kvstore.protocol.redis_names import REDIS_ALONE
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.settings.passwords import DEFAULT_USER
-
-T = TypeVar("T")
+from kvstore.version import NEWER_RULES_LEVEL, SELECTORS_LEVEL, USERS_LEVEL
 
 USER_BYTES_MAX: Final = 64 * 1024  # of a user's text
-
-Use = Literal["R", "W"]  # a key is read, or written
 
 
 class Denial(NamedTuple):
@@ -49,74 +49,6 @@ class Denial(NamedTuple):
     object: str
     at: int = 0  # which of the keys or channels of the request this is
     option: str = ""  # of SORT, whose argument this is
-
-
-# ---- Categories ----------------------------------------------------------------------------------
-
-CATEGORIES: Final[Sequence[str]] = [
-    "keyspace",
-    "read",
-    "write",
-    "set",
-    "sortedset",
-    "list",
-    "hash",
-    "string",
-    "bitmap",
-    "hyperloglog",
-    "geo",
-    "stream",
-    "pubsub",
-    "admin",
-    "fast",
-    "slow",
-    "blocking",
-    "dangerous",
-    "connection",
-    "transaction",
-    "scripting",
-]
-# Of a group, or of a command that has another category than its group.
-_OWN_CATEGORIES: Final = {
-    **dict.fromkeys(("SORT", "SORT_RO"), "list"),
-    "generic": "keyspace",
-    "session": "keyspace",
-    "transactions": "transaction",
-    "server": "",
-    "sorted-set": "sortedset",
-}
-# The commands that a rule may name.
-_KNOWN: Final[Mapping[str, Command]] = {
-    **registry.COMMANDS,
-    **{name: Command("", name, 1, "", NONE, "", "") for name in REDIS_ALONE},
-}
-
-
-def categories_of(command: Command, subcommand: str = "") -> set[str]:
-    """The categories of a command, or of one of its subcommands."""
-    name, flags = command.name, command.flags
-    if name in REDIS_ALONE:
-        return set(REDIS_ALONE[name])
-    group_category = _OWN_CATEGORIES.get(command.group, command.group)
-    found = {_OWN_CATEGORIES.get(name, group_category)} - {""}
-    found.add("fast" if "fast" in flags else "slow")
-    found |= flags & {"read", "write", "blocking"}
-    if "admin" in flags or subcommand in command.admin_subcommands:
-        found |= {"admin", "dangerous"}
-    if subcommand in command.write_subcommands:
-        found.add("write")
-    return found | command.also
-
-
-def members_of(category: str) -> Iterator[tuple[Command, str]]:
-    """The commands of a category, and the single subcommands ("": all of them)."""
-    for command in _KNOWN.values():
-        if category in categories_of(command):
-            yield command, ""
-        else:
-            for word in sorted(command.admin_subcommands | command.write_subcommands):
-                if category in categories_of(command, word):
-                    yield command, word
 
 
 _CHANGES: Final = ("insert", "update", "delete")
@@ -170,7 +102,6 @@ class User:
     channels: tuple[bytes, ...] = ()  # patterns
     command_rules: tuple[str, ...] = ("-@all",)
     selectors: tuple[User, ...] = ()  # nameless, and of each only the last three fields count
-    _decisions: dict[tuple[str, str], bool] = field(default_factory=dict, repr=False, compare=False)
 
     # ---- Who it is ----
 
@@ -202,28 +133,19 @@ class User:
         return found
 
     def _own_denial(self, command: Command, argv: Argv) -> Denial | None:
-        """The same without the selectors."""
-        subcommand = ""
-        is_container = bool(command.subcommands)
-        if len(argv) > 1 and (is_container or command.name in self._split_commands):
-            subcommand = printable(argv[1]).upper()
-        if not self._may(command, subcommand):
-            name = f"{command.name}|{subcommand}" if is_container and subcommand else command.name
+        """Like ``denial``, without the selectors."""
+        if "no_auth" in command.flags:
+            return None
+        first_argument = argv[1] if len(argv) > 1 else b""
+        if not is_allowed(self._allowed_commands, command, first_argument):
+            subcommand = printable(first_argument) if command.subcommands else ""
+            name = f"{command.name}|{subcommand}" if subcommand else command.name
             return Denial("command", name.lower())
         return self._keys_denial(command, argv) or self._channels_denial(command, argv)
 
     @cached_property
-    def _split_commands(self) -> frozenset[str]:
-        """The commands of which a rule allows a subcommand, or a first argument."""
-        return frozenset(_split(rule)[1] for rule in self.command_rules if "|" in rule)
-
-    def _may(self, command: Command, subcommand: str) -> bool:
-        which = command.name, subcommand
-        if which not in self._decisions:
-            if len(self._decisions) > 1000:  # a client can make up subcommands
-                self._decisions.clear()
-            self._decisions[which] = _decide(self.command_rules, command, subcommand)
-        return self._decisions[which]
+    def _allowed_commands(self) -> set[str]:
+        return allowed_by(self.command_rules)
 
     def _keys_denial(self, command: Command, argv: Argv) -> Denial | None:
         if "copies" in command.flags and not self._may_read_all:
@@ -253,20 +175,22 @@ class User:
 
     def may_follow(self, key: bytes) -> bool:
         """Whether FOLLOW may tell it what this key holds."""
-        follow = registry.COMMANDS["FOLLOW"]
         return any(
-            each._may(follow, "") and each._may_use(key, "R") for each in (self, *self.selectors)
+            "follow" in each._allowed_commands and each._may_use(key, "R")
+            for each in (self, *self.selectors)
         )
 
     def _may_use(self, key: bytes, uses: str) -> bool:
-        if not uses:
-            return self._may_use(key, "R") or self._may_use(key, "W")
-        return all(any(matches(key) for matches in self._key_matchers[use]) for use in uses)
+        return any(matches(key) for matches in self._key_matchers[uses])
 
     @cached_property
     def _key_matchers(self) -> Mapping[str, Sequence[Matcher]]:
+        """For each result of ``_uses_of``, the patterns that grant all of it."""
         compiled = [(uses, compile_glob(pattern)) for uses, pattern in self.keys]
-        return {use: [matches for uses, matches in compiled if use in uses] for use in "RW"}
+        return {
+            needed: [matches for uses, matches in compiled if needed in uses]
+            for needed in ("", "R", "W", "RW")
+        }
 
     @cached_property
     def _channel_matchers(self) -> Sequence[Matcher]:
@@ -284,6 +208,13 @@ class User:
         return None
 
     # ---- Its text ----
+
+    @property
+    def level(self) -> int:
+        """The cluster level from which all members understand ``text``."""
+        if any(is_newer(rule) for each in (self, *self.selectors) for rule in each.command_rules):
+            return NEWER_RULES_LEVEL
+        return SELECTORS_LEVEL if self.selectors else USERS_LEVEL
 
     @property
     def flags(self) -> list[str]:
@@ -348,18 +279,22 @@ def default_user() -> User:
     )
 
 
+_EMPTY_SUBCOMMAND: Final = re.compile(rb"((?:^| )[-+][\w@-]+)\|(?= |\)?$)")
+
+
 def from_text(name: str, text: str) -> User:
     """The user with this ``text``. A rule that this version does not know allows nothing here."""
-    user = User(name)
-    for rule in _joined(text.encode("utf-8", "surrogateescape").split(b" ")):
+    builder = _Builder(User(name))
+    for rule in _joined(word_of(text).split(b" ")):
         try:
-            user = with_rule(user, rule)
+            # Versions up to 0.6.0 took "+client|" for "+client", and stored it.
+            builder.apply(_EMPTY_SUBCOMMAND.sub(rb"\1", rule))
         except BadRequestError:
             # Another version wrote it. A command that is unknown here can't be sent here either, and without
             # a selector the user may do less.
             if rule[:1] not in (b"+", b"-", b"("):
                 return User(name)
-    return user
+    return builder.build()
 
 
 def hash_password(password: bytes) -> str:
@@ -372,57 +307,178 @@ def hash_password(password: bytes) -> str:
 
 def with_rules(user: User, rules: Iterable[bytes]) -> User:
     """The user after ACL SETUSER with these rules. Raises BadRequestError."""
+    builder = _Builder(user)
     for rule in _joined(rules):
+        # A selector is one rule of any length, so it is measured before it is parsed.
+        if rule[:1] == b"(":
+            _check_size(len(rule))
         try:
-            user = with_rule(user, rule)
+            builder.apply(rule)
         except BadRequestError as error:
             # The rule may have a password.
             shown = rule[:1] + b"..." if rule[:1] in (b">", b"<") else rule
             text = f"Error in ACL SETUSER modifier '{printable(shown)}': {error}"
             raise BadRequestError(text) from None
-    # What later rules have made superfluous goes, so that a text makes the same text again.
-    while (shorter := from_text(user.name, user.text)) != user:
-        user = shorter
-    if len(user.text) > USER_BYTES_MAX:
-        raise BadRequestError(f"the rules of a user may have {USER_BYTES_MAX} bytes at most")
+        _check_size(builder.added_bytes.total())
+    user = builder.build()
+    _check_size(len(word_of(user.text)))
     return user
 
 
-_WORDS: Final[Mapping[bytes, Callable[[User], User]]] = {
-    b"on": lambda user: replace(user, is_on=True),
-    b"off": lambda user: replace(user, is_on=False),
-    b"nopass": lambda user: replace(user, needs_password=False, passwords=()),
-    b"resetpass": lambda user: replace(user, needs_password=True, passwords=()),
-    **dict.fromkeys((b"allkeys", b"~*"), lambda user: replace(user, keys=(("RW", b"*"),))),
-    b"resetkeys": lambda user: replace(user, keys=()),
-    **dict.fromkeys((b"allchannels", b"&*"), lambda user: replace(user, channels=(b"*",))),
-    b"resetchannels": lambda user: replace(user, channels=()),
-    b"allcommands": lambda user: _with_command_rule(user, "+@all"),
-    b"nocommands": lambda user: _with_command_rule(user, "-@all"),
-    b"reset": lambda user: User(user.name),
-    b"clearselectors": lambda user: replace(user, selectors=()),
-    # RESTORE always checks what it gets.
-    b"sanitize-payload": lambda user: user,
-    b"skip-sanitize-payload": lambda user: user,
+def _check_size(size_bytes: int) -> None:
+    if size_bytes > USER_BYTES_MAX:
+        raise BadRequestError(f"the rules of a user may have {USER_BYTES_MAX} bytes at most")
+
+
+_ALIASES: Final = {
+    b"allkeys": b"~*",
+    b"allchannels": b"&*",
+    b"allcommands": b"+@all",
+    b"nocommands": b"-@all",
 }
+_HASH: Final = re.compile(r"[0-9a-f]{64}")
 
 
-def with_rule(user: User, rule: bytes) -> User:
-    """The user after one more rule. Raises BadRequestError."""
-    if change := _WORDS.get(rule.lower()):
-        return change(user)
-    sign, rest = rule[:1], rule[1:]
-    if sign in (b">", b"#", b"<", b"!"):
-        return _with_password_rule(user, sign, rest)
-    if sign in (b"~", b"%"):
-        return _with_key_pattern(user, rule)
-    if sign == b"&":
-        return _with_channel_pattern(user, rest)
-    if sign in (b"+", b"-"):
-        return _with_command_rule(user, printable(rule).lower())
-    if sign == b"(":
-        return replace(user, selectors=(*user.selectors, _selector(rule)))
-    raise BadRequestError("Syntax error")
+class _Builder:
+    """A user while rules are applied. The cost of a rule does not depend on the rules before it."""
+
+    def __init__(self, user: User) -> None:
+        self._load(user)
+
+    def _load(self, user: User) -> None:
+        self._name = user.name
+        self._is_on = user.is_on
+        self._needs_password = user.needs_password
+        # Dicts serve as ordered sets.
+        self._passwords = dict.fromkeys(user.passwords)
+        self._keys = {pattern: uses for uses, pattern in user.keys}
+        self._channels = dict.fromkeys(user.channels)
+        self._command_rules = {rule[1:]: rule for rule in user.command_rules}  # by target
+        self._selectors = list(user.selectors)
+        # How much the rules have added to each part of the text. It ends a huge request early.
+        self.added_bytes: Counter[str] = Counter()
+
+    def build(self) -> User:
+        keys = {b"*": "RW"} if self._keys.get(b"*") == "RW" else self._keys
+        return User(
+            self._name,
+            self._is_on,
+            self._needs_password,
+            tuple(self._passwords),
+            tuple((uses, pattern) for pattern, uses in keys.items()),
+            tuple(self._channels),
+            simplified([*self._command_rules.values()]),
+            tuple(self._selectors),
+        )
+
+    def apply(self, rule: bytes) -> None:
+        """Apply one rule. Raises BadRequestError."""
+        rule = _ALIASES.get(rule.lower(), rule)
+        match rule[:1]:
+            case b">" | b"#" | b"<" | b"!":
+                self._apply_password(rule[:1], rule[1:])
+            case b"~" | b"%":
+                self._add_key_pattern(rule)
+            case b"&":
+                self._add_channel_pattern(rule[1:])
+            case b"+" | b"-":
+                self._add_command_rule(rule)
+            case b"(":
+                self._selectors.append(_selector(rule))
+                self.added_bytes["selectors"] += len(self._selectors[-1].rights) + 3
+            case _:
+                self._apply_keyword(rule.lower())
+
+    def _apply_keyword(self, word: bytes) -> None:
+        match word:
+            case b"on" | b"off":
+                self._is_on = word == b"on"
+            case b"nopass" | b"resetpass":
+                self._needs_password = word == b"resetpass"
+                self._passwords, self.added_bytes["passwords"] = {}, 0
+            case b"resetkeys":
+                self._keys, self.added_bytes["keys"] = {}, 0
+            case b"resetchannels":
+                self._channels, self.added_bytes["channels"] = {}, 0
+            case b"clearselectors":
+                self._selectors, self.added_bytes["selectors"] = [], 0
+            case b"reset":
+                self._load(User(self._name))
+            case b"sanitize-payload" | b"skip-sanitize-payload" | b"alldbs":
+                pass  # RESTORE always checks its payload, and every user may use all databases
+            case _ if _limits_databases(word):
+                raise BadRequestError(
+                    "this server can't limit a user to some databases. Use key patterns, or "
+                    "'alldbs' to allow all databases"
+                )
+            case _:
+                raise BadRequestError("Syntax error")
+
+    def _apply_password(self, sign: bytes, rest: bytes) -> None:
+        known = hash_password(rest) if sign in (b">", b"<") else printable(rest)
+        if not _HASH.fullmatch(known):
+            raise BadRequestError(
+                "The password hash must be exactly 64 characters and contain only lowercase "
+                "hexadecimal characters"
+            )
+        count = len(self._passwords)
+        if sign in (b">", b"#"):
+            self._needs_password = True
+            self._passwords[known] = None
+        elif known in self._passwords:
+            del self._passwords[known]
+        else:
+            raise BadRequestError(
+                "The password you are trying to remove from the user does not exist"
+            )
+        self.added_bytes["passwords"] += (len(self._passwords) - count) * (len(known) + 2)
+
+    def _add_key_pattern(self, rule: bytes) -> None:
+        if rule == b"~*":
+            self._keys, self.added_bytes["keys"] = {b"*": "RW"}, 0
+            return
+        head, tilde, pattern = rule.partition(b"~")
+        uses = head[1:].decode("latin-1").upper() if head else "RW"
+        if not tilde or uses not in ("R", "W", "RW", "WR"):
+            raise BadRequestError("Syntax error")
+        _check_pattern(pattern)
+        if self._keys.get(b"*") == "RW":
+            raise BadRequestError(
+                "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does "
+                "not have any effect. Try 'resetkeys' to start with an empty list of patterns"
+            )
+        if pattern not in self._keys:
+            self.added_bytes["keys"] += len(pattern) + 2
+        self._keys[pattern] = "".join(sorted({*uses, *self._keys.get(pattern, "")}))
+
+    def _add_channel_pattern(self, pattern: bytes) -> None:
+        _check_pattern(pattern)
+        if pattern == b"*":
+            self._channels, self.added_bytes["channels"] = {}, 0
+        elif b"*" in self._channels:
+            raise BadRequestError(
+                "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and "
+                "does not have any effect. Try 'resetchannels' to start with an empty list of channels"
+            )
+        if pattern not in self._channels:
+            self._channels[pattern] = None
+            self.added_bytes["channels"] += len(pattern) + 2
+
+    def _add_command_rule(self, word: bytes) -> None:
+        rule = parse_rule(word)
+        if rule is None:
+            return
+        if rule[1:] == "@all":
+            self._command_rules, self.added_bytes["commands"] = {}, 0
+        # The rule overrides an earlier one with the same target, and moves to the end.
+        if self._command_rules.pop(rule[1:], None) is None:
+            self.added_bytes["commands"] += len(word) + 1
+        self._command_rules[rule[1:]] = rule
+
+
+def _limits_databases(word: bytes) -> bool:
+    """Whether a word in lower case is one of Valkey's rules for single databases."""
+    return word == b"resetdbs" or word.startswith(b"db=")
 
 
 def _joined(rules: Iterable[bytes]) -> Iterator[bytes]:
@@ -443,141 +499,25 @@ def _joined(rules: Iterable[bytes]) -> Iterator[bytes]:
 
 # What a selector may have, by the first character, beside the words.
 _SELECTOR_SIGNS: Final = (b"~", b"%", b"&", b"+", b"-")
-_SELECTOR_WORDS: Final = frozenset(
-    (b"allkeys", b"resetkeys", b"allchannels", b"resetchannels", b"allcommands", b"nocommands")
-)
+_SELECTOR_WORDS: Final = frozenset((*_ALIASES, b"resetkeys", b"resetchannels", b"alldbs"))
 
 
 def _selector(rule: bytes) -> User:
     """What a rule such as ``(%R~config:* +get)`` allows."""
-    selector = User("")
+    builder = _Builder(NOBODY)
     for word in rule[1:-1].split():
-        is_known = word[:1] in _SELECTOR_SIGNS or word.lower() in _SELECTOR_WORDS
+        keyword = word.lower()
+        is_known = (
+            word[:1] in _SELECTOR_SIGNS or keyword in _SELECTOR_WORDS or _limits_databases(keyword)
+        )
         # As a part of a text, a word that ends like this would end the selector.
         if rule[-1:] != b")" or word[-1:] == b")" or not is_known:
             raise BadRequestError("Syntax error")
-        selector = with_rule(selector, word)
-    return selector
-
-
-def _with(items: tuple[T, ...], item: T) -> tuple[T, ...]:
-    return items if item in items else (*items, item)
+        builder.apply(word)
+    return builder.build()
 
 
 def _check_pattern(pattern: bytes) -> None:
     if re.search(rb"[\s\0]", pattern):
         raise BadRequestError("Syntax error")
     parts_of(pattern)  # raises an error if it is too long
-
-
-def _with_channel_pattern(user: User, pattern: bytes) -> User:
-    _check_pattern(pattern)
-    if b"*" in user.channels:
-        raise BadRequestError(
-            "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does "
-            "not have any effect. Try 'resetchannels' to start with an empty list of channels"
-        )
-    return replace(user, channels=_with(user.channels, pattern))
-
-
-_HASH: Final = re.compile(r"[0-9a-f]{64}")
-
-
-def _with_password_rule(user: User, sign: bytes, rest: bytes) -> User:
-    known = hash_password(rest) if sign in (b">", b"<") else printable(rest)
-    if not _HASH.fullmatch(known):
-        raise BadRequestError(
-            "The password hash must be exactly 64 characters and contain only lowercase "
-            "hexadecimal characters"
-        )
-    if sign in (b">", b"#"):
-        return replace(user, needs_password=True, passwords=_with(user.passwords, known))
-    if known not in user.passwords:
-        raise BadRequestError("The password you are trying to remove from the user does not exist")
-    return replace(user, passwords=tuple(each for each in user.passwords if each != known))
-
-
-def _with_key_pattern(user: User, rule: bytes) -> User:
-    head, tilde, pattern = rule.partition(b"~")
-    uses = "RW"
-    if head:
-        letters = head[1:].decode("latin-1").upper()
-        if not tilde or letters not in ("R", "W", "RW", "WR"):
-            raise BadRequestError("Syntax error")
-        uses = "".join(sorted(letters))
-    _check_pattern(pattern)
-    if ("RW", b"*") in user.keys:
-        raise BadRequestError(
-            "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not "
-            "have any effect. Try 'resetkeys' to start with an empty list of patterns"
-        )
-    known = {its_pattern: its_uses for its_uses, its_pattern in user.keys}
-    known[pattern] = "".join(sorted({*uses, *known.get(pattern, "")}))
-    return replace(user, keys=tuple((its_uses, its) for its, its_uses in known.items()))
-
-
-def _split(rule: str) -> tuple[str, str, str]:
-    """The sign, the command or "@category", and the subcommand of a rule such as ``+config|get``."""
-    name, _, subcommand = rule[1:].partition("|")
-    return rule[0], name.upper() if name[:1] != "@" else name, subcommand.upper()
-
-
-def _speaks_of(rule: str, command: Command, subcommand: str) -> bool:
-    _, name, its_subcommand = _split(rule)
-    if name[:1] == "@":
-        return name == "@all" or name[1:] in categories_of(command, subcommand)
-    return name == command.name and its_subcommand in ("", subcommand)
-
-
-def _decide(rules: Sequence[str], command: Command, subcommand: str) -> bool:
-    for rule in reversed(rules):
-        if _speaks_of(rule, command, subcommand):
-            return rule[0] == "+"
-    return False
-
-
-def _may_follow(word: str, sign: str, name: str) -> bool:
-    """Whether a rule such as ``-config|get`` may be about this word.
-
-    Of a command without subcommands, as in ``+select|0``, a first argument can only be allowed.
-    """
-    if subcommands := _KNOWN[name].subcommands:
-        return not word or word in subcommands
-    return not word or (sign == "+" and "|" not in word)
-
-
-def _with_command_rule(user: User, rule: str) -> User:
-    """Rules that this one overrules are dropped, and so is this one if it changes nothing."""
-    _, name, subcommand = _split(rule)
-    if name == "@all" and not subcommand:
-        return replace(user, command_rules=(rule,), _decisions={})
-    if name[:1] == "@":
-        if name[1:] not in CATEGORIES or subcommand:
-            raise BadRequestError("Unknown command or category name in ACL")
-        concerned = list(members_of(name[1:]))
-    elif (
-        rule[0] == "+"
-        and name in _KNOWN
-        and subcommand.rpartition("|")[0] in _KNOWN[name].subcommands
-    ):
-        raise BadRequestError("Allowing first-arg of a subcommand is not supported")
-    elif name not in _KNOWN or not _may_follow(subcommand, rule[0], name):
-        raise BadRequestError("Unknown command or category name in ACL")
-    else:
-        concerned = [(_KNOWN[name], subcommand)]
-    rules = user.command_rules
-    overruled = {(command.name, word) for command, word in concerned}
-    overruled |= {
-        (its_name, word) for _, its_name, word in map(_split, rules) if (its_name, "") in overruled
-    }
-
-    def says_the_same(rules: Sequence[str]) -> bool:
-        decided = (_decide(rules, _KNOWN[each], word) for each, word in overruled)
-        return all(may is (rule[0] == "+") for may in decided)
-
-    if says_the_same(rules):
-        return user
-    kept = [each for each in rules if each[1:] != rule[1:] and _split(each)[1:] not in overruled]
-    if not says_the_same(kept):
-        kept.append(rule)
-    return replace(user, command_rules=tuple(kept), _decisions={})

@@ -138,7 +138,9 @@ TABLE: Final = (
                          "GETKEYSINSLOT HELP INFO KEYSLOT LINKS MEET MYID NODES REPLICAS "
                          "REPLICATE RESET SAVECONFIG SET-CONFIG-EPOCH SETSLOT SHARDS SLAVES "
                          "SLOTS"),
-            admin_subcommands="FAILOVER REPLICAS SLAVES",
+            admin_subcommands=("ADDSLOTS ADDSLOTSRANGE BUMPEPOCH COUNT-FAILURE-REPORTS DELSLOTS "
+                               "DELSLOTSRANGE FAILOVER FLUSHSLOTS FORGET MEET REPLICAS REPLICATE "
+                               "RESET SAVECONFIG SET-CONFIG-EPOCH SETSLOT SLAVES"),
             line_help=("CLUSTER", "Like STATUS, with all members.")),
     _server("SENTINEL subcommand [argument ...]", -2, "resp unpaused", NONE, "2.8.4",
             "Tells clients where the master is, as Redis Sentinel does.",

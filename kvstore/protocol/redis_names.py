@@ -1,7 +1,7 @@
-"""Names of Redis 7.0's commands, for the rules of users.
+"""Names of the commands and modules of Redis and Valkey that this server does not have.
 
-A user's rules may speak of commands that this server does not have, as those of a Redis file do. They
-are kept, so that they count as soon as a command comes to exist; its row then leaves REDIS_ALONE.
+ACL rules may name them (``kvstore/access/command_rules.py``), and errors explain them. When a command is
+added to this server, remove it from MISSING_COMMANDS.
 """
 
 from __future__ import annotations
@@ -11,18 +11,59 @@ from typing import Final
 
 from kvstore import manual
 
-# The commands that only Redis has, by their categories.
-_BY_CATEGORIES: Final = {
-    "admin slow dangerous": "DEBUG REPLICAOF SHUTDOWN SLAVEOF",
-    "keyspace write slow dangerous": "MIGRATE",
-    "read fast": "LOLWUT",
-}
-REDIS_ALONE: Final[Mapping[str, frozenset[str]]] = {
-    name: frozenset(categories.split())
-    for categories, names in _BY_CATEGORIES.items()
-    for name in names.split()
-}
 
+def _by_name(table: Mapping[str, str]) -> dict[str, frozenset[str]]:
+    return {
+        name: frozenset(categories.split())
+        for categories, names in table.items()
+        for name in names.split()
+    }
+
+
+# Missing commands of Redis 7.0, with their ACL categories.
+_OF_REDIS_7: Final = _by_name(
+    {
+        "admin slow dangerous": "DEBUG REPLICAOF SHUTDOWN SLAVEOF",
+        "keyspace write slow dangerous": "MIGRATE",
+        "read fast": "LOLWUT",
+    }
+)
+# Missing commands and subcommands that Redis 8.8 or Valkey 9.1 have added. Source: their COMMAND.
+_ADDED_LATER: Final = _by_name(
+    {
+        "array read fast": "ARCOUNT ARGET ARLEN ARMGET ARNEXT",
+        "array read slow": "ARGETRANGE ARGREP ARINFO ARLASTITEMS AROP ARSCAN",
+        "array write fast": "ARDEL ARINSERT ARMSET ARSEEK ARSET",
+        "array write slow": "ARDELRANGE ARRING",
+        "stream write fast": "XCFGSET XIDMPRECORD",
+        "keyspace read slow": "CLUSTERSCAN",
+        "keyspace write slow dangerous": "TRIMSLOTS",
+        "keyspace write admin slow dangerous": "CLUSTER|FLUSHSLOT",
+        "connection slow": "CLIENT|CAPA CLIENT|IMPORT-SOURCE",
+        "scripting slow": "SCRIPT|SHOW",
+        "slow": "CLUSTER|MYSHARDID CLUSTER|SLOT-STATS COMMANDLOG COMMANDLOG|HELP HOTKEYS HOTKEYS|HELP",
+        "admin slow dangerous": (
+            "CLUSTER|CANCELSLOTMIGRATIONS CLUSTER|GETSLOTMIGRATIONS CLUSTER|MIGRATESLOTS "
+            "CLUSTER|MIGRATION CLUSTER|SYNCSLOTS COMMANDLOG|GET COMMANDLOG|LEN COMMANDLOG|RESET "
+            "HOTKEYS|GET HOTKEYS|RESET HOTKEYS|START HOTKEYS|STOP"
+        ),
+        "": (
+            "VADD VCARD VDIM VEMB VGETATTR VINFO VISMEMBER VLINKS VRANDMEMBER VRANGE VREM VSETATTR "
+            "VSIM"
+        ),
+    }
+)
+MISSING_COMMANDS: Final[Mapping[str, frozenset[str]]] = _OF_REDIS_7 | _ADDED_LATER
+# The missing commands, without subcommands.
+REDIS_ALONE: Final = {name: each for name, each in MISSING_COMMANDS.items() if "|" not in name}
+# The commands, missing or not, that the ACL rules of version 0.6.0 can't name.
+NEWER_COMMANDS: Final = frozenset(
+    (*_ADDED_LATER, "DELIFEQ", "DIGEST", "WAITAOF", "XACKDEL", "XDELEX", "XNACK")
+)
+# The ACL categories of the modules that come with Redis 8 or Valkey.
+MODULE_CATEGORIES: Final = frozenset(
+    ("json", "search", "timeseries", "bloom", "cuckoo", "cms", "topk", "tdigest")
+)
 # The modules that come with Redis 8, by the prefix of their commands.
 _MODULES: Final = {
     b"JSON": "JSON",

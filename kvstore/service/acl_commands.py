@@ -15,7 +15,8 @@ from itertools import chain
 from operator import itemgetter
 from typing import Final
 
-from kvstore.access.users import CATEGORIES, User, members_of, new_user, with_rules
+from kvstore.access.command_rules import CATEGORIES, categories_of
+from kvstore.access.users import User, new_user, with_rules
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, NotYetKnownError
 from kvstore.protocol.arguments import parse_int, printable, syntax_error, whole_text, word_of
@@ -28,7 +29,7 @@ from kvstore.service.subcommands import Subcommand, Subcommands, check_words
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.payload import decode_words, encode_words
 from kvstore.state.store import USER
-from kvstore.version import SELECTORS_LEVEL, USERS_LEVEL
+from kvstore.version import USERS_LEVEL
 
 log = logging.getLogger(__name__)
 
@@ -74,8 +75,8 @@ def _change(client: Client, name: bytes, change: Callable[[User | None], User | 
         if new is None:
             return b"" if old else None
         level = service.store.agreement.level
-        if new.selectors and level < SELECTORS_LEVEL:
-            raise NotYetKnownError.at(level, SELECTORS_LEVEL)
+        if level < new.level:
+            raise NotYetKnownError.at(level, new.level)
         return word_of(new.text)
 
     if not service.proposals.change_text(USER + name, USERS_LEVEL, change_text):
@@ -121,7 +122,7 @@ def _get_user(client: Client, argv: Argv) -> Reply:
 
 def _rights(user: User) -> dict[bytes, Reply]:
     return {
-        b"commands": " ".join(user.command_rules).encode(),
+        b"commands": word_of(" ".join(user.command_rules)),
         b"keys": word_of(user.keys_text),
         b"channels": word_of(user.channels_text),
     }
@@ -134,29 +135,15 @@ def _category(client: Client, argv: Argv) -> Reply:
     wanted = printable(argv[2]).lower()
     if wanted not in CATEGORIES:
         raise BadRequestError(f"Unknown category '{printable(argv[2])}'")
-    return [
-        name.lower().encode()
-        for row, word in members_of(wanted)
-        if row.name in registry.COMMANDS
-        for name in _names_in(wanted, row, word)
-    ]
+    return [name.lower().encode() for row in registry.TABLE for name in _names_in(wanted, row)]
 
 
-# Where Redis leaves out the HELP of commands that belong there.
-_WITHOUT_HELP: Final = frozenset(("read", "write", "admin", "dangerous", "pubsub"))
-
-
-def _names_in(category: str, row: Command, word: str) -> list[str]:
-    """What a category lists for a command: its subcommands, if it has some and ``word`` is none."""
-    if word or not row.subcommands:
-        return [f"{row.name}|{word}" if word else row.name]
-    left_out = {"HELP"} if category in _WITHOUT_HELP else set()
-    if category == "read":
-        left_out |= {word.decode() for word in row.node_subcommands}
-    # COMMAND can be sent without a subcommand.
-    is_listed = category == "slow" or row.name == "COMMAND"
-    names = [f"{row.name}|{each}" for each in row.subcommands if each not in left_out]
-    return [row.name, *names] if is_listed else names
+def _names_in(category: str, row: Command) -> list[str]:
+    """What ACL CAT lists of a command and its subcommands."""
+    names = [f"{row.name}|{sub}" for sub in row.subcommands if category in categories_of(row, sub)]
+    # In Redis a container is only @slow. COMMAND can be sent without a subcommand.
+    is_listed = not row.subcommands or category == "slow" or row.name == "COMMAND"
+    return [row.name, *names] if is_listed and category in categories_of(row) else names
 
 
 def _dry_run(client: Client, argv: Argv) -> Reply:

@@ -15,7 +15,8 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, Final, cast
 
-from kvstore.access.users import CATEGORIES, categories_of, key_flags
+from kvstore.access.command_rules import CATEGORIES, categories_of
+from kvstore.access.users import key_flags
 from kvstore.commands import registry
 from kvstore.commands.blocking import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError, TooLargeError

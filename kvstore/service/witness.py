@@ -38,7 +38,7 @@ _LISTENS_TO_ALL: Final = [b"*"]
 def refusal(client: Client, command: Command, argv: Argv) -> KVError | None:
     """Why this witness does not answer a request, and who does; None if it answers."""
     denial = _ANSWERED.denial(command, argv)
-    if denial is None or denial.object == ASKED_IN_VAIN or "no_auth" in command.flags:
+    if denial is None or denial.object == ASKED_IN_VAIN:
         return None
     if command.name == "PSUBSCRIBE" and [*argv[1:]] == _LISTENS_TO_ALL:
         return None

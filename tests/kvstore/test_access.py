@@ -17,13 +17,12 @@ import pytest
 import redis
 
 from kvstore.access.access import GUESSES_FREE, Guesses, is_loopback
-from kvstore.access.users import User
+from kvstore.access.users import User, from_text
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.protocol.resp import encode_request
 from kvstore.server import work
 from kvstore.server.listener import TCPServer
 from kvstore.server.request import Request
-from kvstore.service import acl_commands
 from kvstore.service.clients import Client
 from kvstore.service.link import Link
 from kvstore.service.service import Service
@@ -187,15 +186,48 @@ def test_user_when_it_deletes_itself_then_hears_so_before_its_connection_ends(
     assert talk.file.read() == b""
 
 
-def test_selector_when_not_all_members_know_it_then_is_refused(
+@pytest.mark.parametrize(
+    ("rules", "level"),
+    [
+        ("(+get ~a)", 7),
+        ("+@all -arset", 8),
+        ("+@array", 8),
+        ("+client|capa", 8),
+        ("+vadd|key", 8),
+        ("(+commandlog|get)", 8),
+    ],
+)
+def test_rule_when_not_all_members_know_it_then_is_refused(
+    tmp_path: Path, rules: str, level: int
+) -> None:
+    """An older node would ignore it, or the selector around it."""
+    with serving(PromptNode(), tmp_path) as server:
+        agree_on(server.service.store, level - 1)
+        with pytest.raises(redis.ResponseError, match="not all members know"):
+            acl(server, "SETUSER", "ann", *rules.split())
+        acl(server, "SETUSER", "bob", "alldbs", "+get", "+json.get", "+@search", "~a")
+
+        agree_on(server.service.store, level)
+        acl(server, "SETUSER", "ann", *rules.split())
+
+
+def test_user_when_it_logs_in_then_its_rules_are_not_parsed_under_the_lock_of_all_logins(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would take all rights from the user on that node."""
-    acl(server, "SETUSER", "ann", "(+get", "~a)")
-    monkeypatch.setattr(acl_commands, "SELECTORS_LEVEL", PROGRAM.level + 1)
-    with pytest.raises(redis.ResponseError, match="not all members know"):
-        acl(server, "SETUSER", "bob", "(+get", "~a)")
-    acl(server, "SETUSER", "bob", "+get", "~a")
+    locked: list[bool] = []
+
+    def parse(name: str, text: str) -> User:
+        locked.append(server.service.access._lock.locked())
+        return from_text(name, text)
+
+    monkeypatch.setattr("kvstore.access.access.from_text", parse)
+    acl(server, "SETUSER", "ann", "on", ">pw")
+    talk = ann_on(server)
+    acl(server, "SETUSER", "ann", "+ping")
+    talk.say("PING")
+    talk.hears("+PONG")
+
+    assert locked == [False, False]
 
 
 def test_denial_when_it_is_in_a_transaction_then_the_log_says_so(server: TCPServer) -> None:

@@ -89,7 +89,7 @@ def _user(names: Iterable[bytes], read_only: bytes | None = None) -> User:
         ("R" if name == read_only else "RW", re.sub(rb"([][*?\\])", rb"\\\1", name))
         for name in names
     )
-    return replace(default_user(), keys=tuple(patterns), _decisions={})
+    return replace(default_user(), keys=tuple(patterns))
 
 
 def _requests(seed: int) -> Iterator[tuple[Command, Argv]]:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from typing import Any
+
 import pytest
 
 from kvstore.access.users import Denial, User, default_user, from_text, new_user, with_rules
@@ -27,7 +30,7 @@ def denial(who: User, request: str) -> Denial | None:
     return found and Denial(found.reason, found.object)
 
 
-# The texts of Redis 7.0.15 for the same rules.
+# The texts of Redis 7.0.15 for the same rules, where it knows them.
 @pytest.mark.parametrize(
     ("rules", "text"),
     [
@@ -51,6 +54,12 @@ def denial(who: User, request: str) -> Denial | None:
             "+get ~a (~b) () ( %R~c &n +set )",
             "off ~a resetchannels -@all +get (~b resetchannels -@all) (resetchannels -@all)"
             " (%R~c resetchannels &n -@all +set)",
+        ),
+        ("alldbs +get (alldbs +set)", "off resetchannels -@all +get (resetchannels -@all +set)"),
+        ("+@all -@json -json.set -_FT.CONFIG|SET +@bloom", "off resetchannels +@all"),
+        (
+            "+@all -@array +arget -script|show",
+            "off resetchannels +@all -@array +arget -script|show",
         ),
         ("(~b) clearselectors (allkeys +@all)", "off resetchannels -@all (~* resetchannels +@all)"),
     ],
@@ -85,6 +94,75 @@ def test_rules_when_applied_then_make_the_text_of_redis(rules: str, text: str):
 def test_request_when_a_user_sends_it_then_the_rules_decide(request_: str, expected: Denial | None):
     ann = user("~a:* %R~b:* %W~w:* &c* +@read -get +set +config|get +@pubsub +session")
     assert denial(ann, request_) == expected
+
+
+def test_key_when_two_patterns_grant_one_permission_each_then_they_do_not_add_up() -> None:
+    ann = user("%R~app:* %W~app:log* +@all")
+
+    assert denial(ann, "GET app:log1") is None
+    assert denial(ann, "SET app:log1 x") is None
+    assert denial(ann, "INCR app:log1") == Denial("key", "app:log1")
+    assert denial(user("%R~app:* %W~app:* +@all"), "INCR app:log1") is None
+
+
+@pytest.mark.parametrize(
+    ("rules", "request_", "is_allowed"),
+    [
+        ("+@admin -client", "CLIENT KILL ID 1", False),
+        ("+client -@admin +client", "CLIENT KILL ID 1", True),
+        ("+@all -@connection +@admin -@connection", "CLIENT LIST", False),
+        ("+@all -@admin", "CONFIG HELP", True),
+        ("+@all -@admin", "CLUSTER MEET host 1", False),
+        ("+@read", "MEMORY STATS", False),
+        ("+@read", "MEMORY USAGE a", True),
+        ("+select|1 -@connection", "SELECT 1", False),
+        ("+get|Key", "GET kEY", True),
+        (f"+get|{'k' * 200}", f"GET {'k' * 123}", False),
+        ("-@all", "AUTH pw", True),
+    ],
+)
+def test_command_when_several_rules_cover_it_then_the_last_one_decides(
+    rules: str, request_: str, is_allowed: bool
+) -> None:
+    assert (denial(user(f"~* {rules}"), request_) is None) is is_allowed
+
+
+@pytest.mark.parametrize("rule", ["~t{}:*", "&t{}:*", "+get|{}", "(~{})", ">{}"])
+def test_rules_when_there_are_ten_times_as_many_then_so_is_the_work(rule: str) -> None:
+    def steps(count: int) -> int:
+        """How many lines of Python run."""
+        rules = [rule.format(number).encode() for number in range(count)]
+        lines = 0
+
+        def trace(*_: object) -> Any:
+            nonlocal lines
+            lines += 1
+            return trace
+
+        previous = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            from_text("ann", with_rules(new_user("ann"), rules).text)
+        finally:
+            sys.settrace(previous)
+        return lines
+
+    assert steps(300) < 12 * steps(30)
+
+
+@pytest.mark.parametrize("rule", ["~{:0100}", "&{:0100}", "+get|{:0100}", "(~{:0100})", ">{}"])
+def test_rules_when_they_exceed_the_limit_then_the_rest_is_not_read(rule: str) -> None:
+    rules = (rule.format(number).encode() for number in range(2000))
+
+    with pytest.raises(BadRequestError, match="65536 bytes at most"):
+        with_rules(new_user("ann"), rules)
+
+    assert len(list(rules)) > 1000
+
+
+def test_text_when_it_has_an_empty_subcommand_as_0_6_stored_it_then_it_means_the_command() -> None:
+    ann = from_text("ann", "on ~* +@all -get| (~* resetchannels -@all +get|)")
+    assert ann.text == "on ~* resetchannels +@all -get (~* resetchannels -@all +get)"
 
 
 def test_request_when_just_a_first_argument_is_allowed_then_no_other():
@@ -221,6 +299,9 @@ def test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_sa
         ("#12", "exactly 64 characters"),
         ("<other", "does not exist"),
         ("%X~a", "Syntax error"),
+        ("+select|", "Syntax error"),
+        ("db=0,1", "can't limit a user to some databases"),
+        ("(resetdbs)", "can't limit a user to some databases"),
     ],
 )
 def test_rule_when_it_is_wrong_then_the_error_says_why(rule: str, says: str):

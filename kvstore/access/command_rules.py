@@ -1,0 +1,169 @@
+"""ACL categories, and the rules that allow or deny commands: ``+get``, ``-@admin``, ``+config|get``.
+
+A rule is a sign and a *target*, in lower case. A target is a category, a command, a subcommand, or a
+command with its first argument (``select|0``, which can only be allowed).
+
+Rule 1: the last rule that covers a command decides. If none does, the command is denied.
+Rule 2: rules may name commands of Redis and Valkey that this server lacks. They are kept, so that they
+apply if a later version adds the command.
+Rule 3: rules about modules are accepted and dropped, since this server never loads a module.
+
+Pure. ``kvstore/access/users.py`` has the other rules of a user.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from kvstore.commands import registry
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import whole_text
+from kvstore.protocol.command import Command
+from kvstore.protocol.redis_names import MISSING_COMMANDS, MODULE_CATEGORIES, NEWER_COMMANDS
+
+# What ACL CAT lists.
+CATEGORIES: Final[Sequence[str]] = [
+    *("keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap"),
+    *("hyperloglog", "geo", "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous"),
+    *("connection", "transaction", "scripting"),
+]
+# Of a group, or of a command that has another category than its group.
+_OWN_CATEGORIES: Final = {
+    **dict.fromkeys(("SORT", "SORT_RO"), "list"),
+    "generic": "keyspace",
+    "session": "keyspace",
+    "transactions": "transaction",
+    "server": "",
+    "sorted-set": "sortedset",
+}
+# HELP does not inherit these from its command.
+_NOT_FOR_HELP: Final = frozenset(("read", "write", "admin", "dangerous", "pubsub"))
+
+
+def categories_of(command: Command, subcommand: str = "") -> set[str]:
+    """The categories of a command, or of one of its subcommands (in upper case)."""
+    if subcommand.encode() in command.node_subcommands:
+        command = command.of_node
+    name, flags = command.name, command.flags
+    group_category = _OWN_CATEGORIES.get(command.group, command.group)
+    found = {_OWN_CATEGORIES.get(name, group_category)} - {""}
+    found.add("fast" if "fast" in flags else "slow")
+    found |= flags & {"read", "write", "blocking"}
+    if "admin" in flags or subcommand in command.admin_subcommands:
+        found |= {"admin", "dangerous"}
+    if subcommand in command.write_subcommands:
+        found.add("write")
+    found |= command.also
+    # HANDOVER is no command of Redis, and all of it is for operators.
+    return found - _NOT_FOR_HELP if subcommand == "HELP" and "copies" not in flags else found
+
+
+def _all_commands() -> Iterator[tuple[str, Iterable[str]]]:
+    """Each command and subcommand that a rule may name, with its categories."""
+    for name, categories in MISSING_COMMANDS.items():
+        yield name.lower(), categories
+    for command in registry.TABLE:
+        yield command.name.lower(), categories_of(command)
+        for subcommand in command.subcommands:
+            yield f"{command.name}|{subcommand}".lower(), categories_of(command, subcommand)
+
+
+def _coverage() -> dict[str, frozenset[str]]:
+    covered: dict[str, set[str]] = {}
+    for name, categories in _all_commands():
+        for target in ("@all", name, name.partition("|")[0], *(f"@{each}" for each in categories)):
+            covered.setdefault(target, set()).add(name)
+    return {target: frozenset(names) for target, names in covered.items()}
+
+
+# The commands and subcommands that each target covers. First arguments are not in here.
+_COVERED: Final[Mapping[str, frozenset[str]]] = _coverage()
+_CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
+# Version 0.6.0 ignores a rule with one of these targets, and the whole selector around it.
+_NEWER_TARGETS: Final = frozenset(("@array", *map(str.lower, NEWER_COMMANDS)))
+# By convention the commands of a module have a prefix with a dot: json.get, _ft.config|get.
+_MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")
+
+
+def parse_rule(word: bytes) -> str | None:
+    """The rule in a word that begins with + or -; None if it is about a module.
+
+    Raises BadRequestError.
+    """
+    rule = whole_text(word.lower())
+    target = rule[1:]
+    if target in _COVERED:
+        return rule
+    if _MODULE_COMMAND.fullmatch(target) or (target[:1] == "@" and target[1:] in MODULE_CATEGORIES):
+        return None
+    name, _, argument = target.rpartition("|")
+    if rule[0] == "+" and name in _COVERED and name[0] != "@":
+        if "|" in name:
+            raise BadRequestError("Allowing first-arg of a subcommand is not supported")
+        if not argument or re.search(rb"[\s\0]", word):
+            raise BadRequestError("Syntax error")
+        if name not in _CONTAINERS:
+            return rule
+    raise BadRequestError("Unknown command or category name in ACL")
+
+
+def is_newer(rule: str) -> bool:
+    """Whether a rule names something that version 0.6.0 does not know."""
+    return rule[1:] in _NEWER_TARGETS or rule[1:].partition("|")[0] in _NEWER_TARGETS
+
+
+def simplified(rules: Sequence[str]) -> tuple[str, ...]:
+    """Equivalent rules, without those that later ones override and those that change nothing.
+
+    ``rules`` begins with +@all or -@all, and so does the result.
+    """
+    first, *others = rules
+    decided: set[str] = set()
+    effective = []
+    for rule in reversed(others):
+        if not _includes(decided, rule[1:]):
+            effective.append(rule)
+            decided |= _covered_by(rule[1:])
+    kept, allowed = [first], allowed_by([first])
+    for rule in reversed(effective):
+        if rule[0] == "+" and not _includes(allowed, rule[1:]):
+            kept.append(rule)
+            allowed |= _covered_by(rule[1:])
+        elif rule[0] == "-" and not allowed.isdisjoint(_covered_by(rule[1:])):
+            kept.append(rule)
+            allowed -= _covered_by(rule[1:])
+    return tuple(kept)
+
+
+def allowed_by(rules: Iterable[str]) -> set[str]:
+    """The commands, subcommands and first arguments that simplified rules allow."""
+    allowed: set[str] = set()
+    for rule in rules:
+        if rule[0] == "+":
+            allowed |= _covered_by(rule[1:])
+        else:
+            allowed -= _covered_by(rule[1:])
+    return allowed
+
+
+def is_allowed(allowed: set[str], command: Command, first_argument: bytes) -> bool:
+    """Whether a result of ``allowed_by`` includes a request."""
+    name = command.name.lower()
+    if name in allowed and not command.subcommands:
+        return True
+    full_name = f"{name}|{whole_text(first_argument.lower())}"
+    # An unknown subcommand has the permission of its command.
+    return full_name in allowed or (name in allowed and full_name not in _COVERED)
+
+
+def _covered_by(target: str) -> frozenset[str]:
+    return _COVERED.get(target) or frozenset((target,))
+
+
+def _includes(names: set[str], target: str) -> bool:
+    """Whether these commands include all that a target covers. A command includes its first arguments."""
+    if target in _COVERED:
+        return _COVERED[target] <= names
+    return target in names or target.partition("|")[0] in names
