@@ -53,3 +53,6 @@ STEPS_LEVEL: Final = 7  # from here on the jobs of secondaries can have several 
 PARTS_LEVEL: Final = 7  # from here on members speak protocol 7 of Raft: long commands are in parts
 WITNESS_LEVEL: Final = 7  # from here on a member may be a witness
 NEWER_RULES_LEVEL: Final = 8  # from here on ACL rules may name commands of Redis 8 and Valkey 9
+DRAWS_LEVEL: Final = 8  # from here on each SPOP of a transaction or script has its own seed
+CONDITIONS_LEVEL: Final = 8  # from here on there are IFNE, IFDEQ, IFDNE, DIGEST and DELIFEQ
+STREAM_CLAIMS_LEVEL: Final = 8  # from here on there are XNACK, XDELEX, XACKDEL and their options
