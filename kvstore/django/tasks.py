@@ -20,6 +20,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import re
 import threading
 import time
 from collections import deque
@@ -38,8 +39,10 @@ from django.utils import timezone
 from django.utils.crypto import get_random_string
 from django.utils.module_loading import import_string
 from redis.backoff import NoBackoff
+from redis.exceptions import AskError, ClusterDownError, ReadOnlyError, TryAgainError
 from redis.retry import Retry
 
+from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS
 from raft.json_input import parse_json
 
 try:
@@ -140,11 +143,20 @@ def _nodes(*urls: str) -> deque[redis.Redis]:
     )
 
 
+# Replies by which a node says that it can't serve the request now. redis-py has classes for some of them,
+# in some versions, and then removes the code from the text. In a transaction it puts a prefix before it.
+_NOT_HERE_CLASSES: Final = AskError, ClusterDownError, ReadOnlyError, TryAgainError
+_NOT_HERE: Final = re.compile(
+    r"(^|of pipeline caused error: \W*)"
+    rf"((UNKNOWN|MOVED|CLUSTERDOWN|MASTERDOWN|TRYAGAIN|BUSY|NOREPLICAS)\b|{NO_DATA_AT_WITNESS})"
+)
+
+
 def _may_pass(error: redis.RedisError) -> bool:
     """Whether another node may answer, or the same one later."""
     if isinstance(error, redis.ResponseError):
-        return str(error).startswith("UNKNOWN")  # the write may have been done, or not
-    return not isinstance(error, redis.AuthenticationError)
+        return isinstance(error, _NOT_HERE_CLASSES) or bool(_NOT_HERE.search(str(error)))
+    return not isinstance(error, redis.AuthenticationError) or UNKNOWN_AT_WITNESS in str(error)
 
 
 class Taken(NamedTuple):

@@ -6,8 +6,10 @@ import os
 import shutil
 import signal
 import socket
+import socketserver
 import subprocess
 import sys
+import threading
 import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -26,6 +28,8 @@ from packaging.requirements import Requirement
 
 from kvstore.django import tasks
 from kvstore.django.tasks import Taken, TaskBackend, TaskResultDoesNotExist, task_backends
+from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS
+from kvstore.protocol.resp import ReplyParser
 from tests.differential.servers import our_server, redis_server
 from tests.support import django_jobs
 from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, Cluster, eventually
@@ -297,6 +301,70 @@ def test_node_is_dead_then_the_next_one_is_asked(store: redis.Redis, url: str) -
         with settings(f"redis://127.0.0.1:{port}", url):
             result = add.enqueue(1)
             assert add.get_result(result.id).status == "READY"
+
+
+@contextmanager
+def refusing_node(error: str) -> Iterator[str]:
+    """The URL of a server that lets clients connect, and answers their requests with this error."""
+    replies = {b"HELLO": "%1\r\n+proto\r\n:3", b"CLIENT": "+OK", b"MULTI": "+OK"}
+    replies[b"EXEC"] = "-EXECABORT Transaction discarded because of previous errors."
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            parser: Any = ReplyParser()
+            while data := self.request.recv(65536):
+                parser.feed(data)
+                for name, *_ in parser.take():
+                    self.request.sendall(f"{replies.get(name, f'-{error}')}\r\n".encode())
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=[0.01], name="refuses").start()
+        try:
+            yield f"redis://127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        f"ERR {NO_DATA_AT_WITNESS}: connect to 127.0.0.1:1 (node1)",
+        f"ERR {NO_DATA_AT_WITNESS}, and no primary is known",
+        f"WRONGPASS {UNKNOWN_AT_WITNESS}",
+        "MOVED 5 127.0.0.1:1",
+        "CLUSTERDOWN node2 has not joined a cluster yet",
+        "LOADING no primary is known",
+        "BUSY no primary has begun the script in time; try again",
+        "UNKNOWN the primary was lost",
+        "READONLY You can't write against a read only replica.",
+        "MASTERDOWN Link with MASTER is down",
+    ],
+)
+def test_node_does_not_serve_then_producer_and_worker_ask_the_next_one(
+    store: redis.Redis, url: str, error: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every request begins at that node, the transaction that stores the outcome too."""
+    monkeypatch.setattr(tasks, "_PAUSE_S", 0)
+    with refusing_node(error) as refusing, settings(refusing, url):
+        nodes = tasks._nodes(refusing, url)
+        monkeypatch.setattr(tasks, "_nodes", lambda *_: nodes.copy())
+        result = add.enqueue(1, 2)
+        task_backends["default"].wait(QUEUES)
+        work(task_backends["default"])
+
+        assert add.get_result(result.id).return_value == 3
+        nodes[0].close()
+
+
+@pytest.mark.parametrize("error", ["OOM command not allowed", "NOPERM no", "ERR syntax error"])
+def test_error_that_every_node_would_give_is_raised(
+    store: redis.Redis, url: str, error: str
+) -> None:
+    with refusing_node(error) as refusing, settings(refusing, url):
+        with pytest.raises(redis.ResponseError):
+            add.enqueue(1)
+        tasks._nodes(refusing, url)[0].close()
 
 
 def test_no_node_answers_then_the_error_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
