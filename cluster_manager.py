@@ -139,7 +139,7 @@ def _manage(manager: ClusterManager, options: argparse.Namespace) -> int:
         manager.add(options.node_id, options.learner, report, progress, witness=options.witness)
     elif options.action == "replace":
         manager.replace(options.node_id, report, progress)
-    elif options.action == "restore" and not options.keys:
+    elif options.action == "restore" and not (options.keys or options.to):
         _restore(manager, options)
     else:
         return _operate(manager, options)
@@ -150,12 +150,20 @@ def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:
     report, progress = _say, _progress()
     if not options.at:
         manager.restore(Path(getattr(options, "from")), options.force, report, progress)
-    elif options.to:
-        places = _places(options) or manager.restore_places
-        PastState(places, options.at, report, progress).write(_new_file(options), report)
-        report(f"{options.to} holds {verify(Path(options.to))}.")
     else:
         manager.restore_past(options.at, _places(options), options.force, report, progress)
+
+
+def _restore_beside(operator: ClusterOperator, options: argparse.Namespace) -> None:
+    """The restores that leave the cluster running: of single keys, or to a file."""
+    report, progress = _say, _progress()
+    places = _places(options) or operator.restore_places or [options.data_dir]
+    if options.keys:
+        operator.put_back(options.keys, options.at, places, report, progress)
+    else:
+        past = PastState(places, options.at, report, progress, options.endpoints or ())
+        past.write(_new_file(options), report)
+        report(f"{options.to} holds {verify(Path(options.to))}.")
 
 
 def _places(options: argparse.Namespace) -> list[Path]:
@@ -201,7 +209,7 @@ def _operate(operator: ClusterOperator, options: argparse.Namespace) -> int:
     elif options.action == "import":
         operator.take_over(getattr(options, "from"), report, force=options.force)
     elif options.action == "restore":
-        operator.put_back(options.keys, options.at, _places(options), report, progress)
+        _restore_beside(operator, options)
     return 0
 
 
@@ -475,7 +483,7 @@ def _add_places(parser: argparse.ArgumentParser) -> None:
     add("--data-dir", type=Path, default=Path("data"), metavar="DIR", help=directory)
     where = (
         "Manage a cluster on any machines: name one or more of its nodes. Works with status, monitor, "
-        "failover, remove, backup, export, import, move and restore --keys. monitor then restarts nothing."
+        "failover, remove, backup, export, import, move, and restore with --keys or --to. monitor then restarts nothing."
     )
     add("--endpoints", type=_endpoints, metavar="HOST:PORT,...", help=where)
 
@@ -602,9 +610,10 @@ def _check_options(
             parser.error(
                 "--keys changes the running cluster, and --to writes a file: use only one of them"
             )
-        if options.endpoints and not options.keys:
+        if options.endpoints and not (options.keys or options.to):
             parser.error(
-                "--endpoints goes with --keys: a new cluster has to be created on its own machines"
+                "--endpoints goes with --keys or --to: a new cluster has to be created on its own "
+                "machines. To create one on this machine, leave --endpoints out"
             )
     if options.endpoints and (options.nodes or options.base_port or server_args):
         parser.error(

@@ -7,6 +7,7 @@ has in its log but has not applied follow in the same form.
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -66,7 +67,10 @@ def receive(source: Address, path: Path, progress: Report, *, whole: bool) -> st
         *(ManagerError, StateDbError, NewerProgramNeededError),
         *(OSError, ValueError),
     ) as error:
-        raise ManagerError(f"no backup was made: {error}") from error
+        why = str(error)
+        if isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER":
+            why = f"{source} does not speak TLS. If it was started without, leave out KV_TLS_CA"
+        raise ManagerError(f"no backup was made: {why}") from error
     finally:
         partial.unlink(missing_ok=True)
         log.unlink(missing_ok=True)

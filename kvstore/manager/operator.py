@@ -315,7 +315,7 @@ class ClusterOperator:
     ) -> None:
         """Set the keys that match to what they were at a past moment."""
         nodes = [row.address for row in self._need_primary().with_data]
-        past = PastState(places or self.restore_places, at, report, progress)
+        past = PastState(places or self.restore_places, at, report, progress, self._endpoints)
         point_in_time.put_back(past, pattern, nodes, current_login(), report, progress)
 
     def take_over(self, source: str, report: Report = print, *, force: bool = False) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -23,14 +24,24 @@ from kvstore.data.keyspace import Keyspace
 from kvstore.data.rdb import Content, in_order
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.manager.moments import moment_of, parse_moment, shown, unix_ms
+from kvstore.manager.past_queries import confirm, nodes_covering
 from kvstore.manager.redis_import import batches
-from kvstore.manager.reports import ManagerError, Report, counted
+from kvstore.manager.reports import ManagerError, Report, counted, silent
 from kvstore.manager.table import duration
 from kvstore.protocol.patterns import compile_glob
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
-from kvstore.state.past import Base, GapError, Past, Replay, find_pasts, hand_made, last_backups
+from kvstore.state.past import (
+    Base,
+    GapError,
+    Past,
+    Replay,
+    UnconfirmedError,
+    find_pasts,
+    hand_made,
+    last_backups,
+)
 from kvstore.state.rescue import write_changed
 from kvstore.state.state_rows import StateDbError
 from kvstore.state.store import KeyValueStore
@@ -45,10 +56,18 @@ CLOCK_STEPS_MS: Final = 1000  # a deadline that differs by less is the same
 class PastState:
     """The state of one moment, which was found but not made yet."""
 
-    def __init__(self, places: Sequence[Path], at: str, report: Report, progress: Report) -> None:
+    def __init__(
+        self,
+        places: Sequence[Path],
+        at: str,
+        report: Report,
+        progress: Report,
+        endpoints: Sequence[Address] = (),
+    ) -> None:
         """``places`` have the backups, and the data directories of nodes.
 
-        Says which moment is meant. Raises ManagerError if it is not covered, ConfigError if ``at`` is
+        If those are a minority, the running cluster is asked: at ``endpoints``, or at the addresses in
+        the log. Says which moment is meant. Raises ManagerError if it is not covered, ConfigError if ``at`` is
         no moment.
         """
         now = datetime.now(UTC).astimezone()
@@ -63,7 +82,22 @@ class PastState:
             raise ManagerError("that moment is in the future. For another day, give the date too")
         progress("looking for backups and logs")
         self._progress = progress
-        self._past, self._base = _find(places, self.unix_ms, now_ms, report)
+        self._past, self._base = _find(places, endpoints, self.unix_ms, now_ms, report)
+        # Why the cluster has not confirmed the log. That matters only if the replay gets into doubt.
+        self._unconfirmed = "Try again in a minute"
+
+        def reread() -> Past:
+            self._past, self._base = _find(places, endpoints, self.unix_ms, now_ms, silent)
+            return self._past
+
+        try:
+            if self._past.needs_confirmation(self.unix_ms):
+                progress("asking the cluster which writes are committed")
+                self._past = confirm(self._past, endpoints, reread)
+        except ManagerError as error:
+            self._unconfirmed = f"The cluster can't confirm the log here: {error}"
+        except _ERRORS as error:
+            raise self._failed(error) from error
 
     def write(self, path: Path, report: Report) -> None:
         """Make a backup of it. Raises ManagerError."""
@@ -77,6 +111,11 @@ class PastState:
             raise self._failed(error) from error
         finally:
             partial.unlink(missing_ok=True)
+        if self._base.path and replay.largest is None:
+            report(
+                "There was no large deletion between the last backup and that moment. To look before "
+                f"that backup: --at '{shown(self._base.unix_ms - 1)}'"
+            )
         _tell(replay, report)
 
     def load(self, report: Report) -> KeyValueStore:
@@ -97,6 +136,11 @@ class PastState:
         return Replay(self._past, self._base, self.unix_ms, tell)
 
     def _failed(self, error: Exception) -> ManagerError:
+        if isinstance(error, UnconfirmedError):
+            return ManagerError(
+                f"{error}.\n{self._unconfirmed}.\nOr name the data directories of more nodes too: "
+                "--from DIR,DIR"
+            )
         if isinstance(error, GapError):
             return ManagerError(str(error))
         reason = error.reason if isinstance(error, CorruptLogError) else error
@@ -110,7 +154,9 @@ _ERRORS: Final = (
 )
 
 
-def _find(places: Sequence[Path], unix_ms: int, now_ms: int, report: Report) -> tuple[Past, Base]:
+def _find(
+    places: Sequence[Path], endpoints: Sequence[Address], unix_ms: int, now_ms: int, report: Report
+) -> tuple[Past, Base]:
     pasts = find_pasts(places, now_ms, report)
     found = [(past, base) for past in pasts if (base := past.base_of(unix_ms))]
     if len(found) == 1:
@@ -131,6 +177,13 @@ def _find(places: Sequence[Path], unix_ms: int, now_ms: int, report: Report) -> 
             f"there is no node's data {where}, or this user may not read it. Name the data directory "
             f"of a node, and the directory of its backups: --from DIR,DIR{hint}"
         )
+    with suppress(*_ERRORS):
+        if nodes := nodes_covering(pasts[-1], endpoints, unix_ms):
+            raise ManagerError(
+                f"that moment is not covered by the files here, but by those of {' and '.join(nodes)}. "
+                "Run the command on that machine, or copy its backups here and name their directory "
+                "too: --from DIR,DIR"
+            )
     raise ManagerError(f"that moment is not covered. {_covered(pasts, unix_ms)}{hint}")
 
 

@@ -74,6 +74,10 @@ class GapError(Exception):
     """Writes before the moment that is wanted are missing, or may be. The text says what to do."""
 
 
+class UnconfirmedError(GapError):
+    """The logs at hand are a minority's, and can't tell which writes were committed."""
+
+
 class PastWrite(NamedTuple):
     """A write that a person may look for."""
 
@@ -92,6 +96,27 @@ class Past(NamedTuple):
     end_ms: int  # the last moment for which the end of the log stands
     members: Collection[MemberId]  # that have these logs
     committed_index: int  # what the best log has up to there was committed for sure
+    saved: StateHeader  # of the state that the member with the best log has saved
+    is_confirmed: bool = (
+        False  # the running cluster has confirmed that no committed write is missing
+    )
+
+    def last_membership(self) -> Membership:
+        """The members at the end of the log. Raises DataDirError, ValueError or OSError."""
+        for stretch in reversed([*stretches_after(self.logs, self.saved.applied_index)]):
+            for entry in reversed(read_stretch(stretch)):
+                if entry.kind is EntryKind.MEMBERSHIP:
+                    return Membership.decode(entry.data)
+        return Membership.decode(self.saved.membership) if self.saved.membership else Membership()
+
+    def needs_confirmation(self, unix_ms: int) -> bool:
+        """Whether only the running cluster can tell which writes up to this moment were committed."""
+        saved_ms = self.saved.last_stamp_ms + self.saved.agreement.clock_offset_ms
+        return saved_ms <= unix_ms and not self.last_membership().has_quorum(self.members)
+
+    def has_entry(self, term: int, index: int) -> bool:
+        """Whether the log has this committed entry. Raises DataDirError or OSError."""
+        return index <= self.committed_index or term_at(self.logs, index) == term
 
     def spans(self) -> list[Span]:
         """What is covered. Raises OSError."""
@@ -147,11 +172,9 @@ class Replay:
             self._progress(moment_ms)
         if store.applied_index < self._past.logs[0].last[1]:
             raise GapError("a part of the log before that moment is missing")
-        if not self._has_quorum(header):
-            raise GapError(
-                "other nodes may have later writes from before that moment: name the data directories "
-                "of more nodes too, --from DIR,DIR"
-            )
+        if not (self._past.is_confirmed or self._has_quorum(header)):
+            raise UnconfirmedError("other nodes may have later writes from before that moment")
+        self._check_committed(header, store.applied_index)
         return header
 
     def _has_quorum(self, header: StateHeader) -> bool:
@@ -160,11 +183,10 @@ class Replay:
 
     def _check_committed(self, header: StateHeader, index: int) -> None:
         # One node alone may have entries that the others have replaced. It knows only when it has
-        # saved its state.
+        # saved its state, or the cluster has confirmed them.
         if index > self._past.committed_index and not self._has_quorum(header):
-            raise GapError(
-                "it is not sure yet that the last writes before that moment were committed: try again "
-                "in a minute, or name the data directories of more nodes too, --from DIR,DIR"
+            raise UnconfirmedError(
+                "it is not sure yet that the last writes before that moment were committed"
             )
 
     def _note_next(self, entries: Sequence[Entry], store: KeyValueStore) -> None:
@@ -227,7 +249,7 @@ def find_pasts(
     """
     members: defaultdict[str, dict[MemberId, MemberLog]] = defaultdict(dict)
     written_ms: defaultdict[str, int] = defaultdict(int)
-    saved_index: dict[MemberId, int] = {}
+    saved: dict[MemberId, StateHeader] = {}
     for path in _files(places, "identity.json"):
         try:
             identity = decode_identity(path, path.read_bytes())
@@ -243,12 +265,13 @@ def find_pasts(
         copy = members[cluster_id].get(identity.member_id)
         if copy is None or copy.last < log.last:
             members[cluster_id][identity.member_id] = log
-            saved_index[identity.member_id] = _saved_index(path.with_name("state.db"))
+            saved[identity.member_id] = _saved_header(path.with_name("state.db"))
     bases = _bases(places, members)
     by_hand = [
         (_owner(header, members), Base.of(path, header), header)
         for path, header in hand_made(places).headers.items()
     ]
+    saved_index = {member_id: header.applied_index for member_id, header in saved.items()}
     in_order = sorted(members, key=lambda cluster_id: written_ms[cluster_id])
     pasts = []
     for cluster_id in in_order:
@@ -269,17 +292,18 @@ def find_pasts(
                 now_ms if cluster_id == in_order[-1] else written_ms[cluster_id],
                 best_first,
                 saved_index[best],
+                saved[best],
             )
         )
     return pasts
 
 
-def _saved_index(path: Path) -> int:
-    """The last entry in the state that a node has saved; 0 if that can't be read just now."""
+def _saved_header(path: Path) -> StateHeader:
+    """The header of a node's saved state; an empty one if it can't be read just now."""
     try:
-        return read_header(path).applied_index
+        return read_header(path)
     except (StateDbError, OSError):
-        return 0
+        return StateHeader()
 
 
 def _bases(

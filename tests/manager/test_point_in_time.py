@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 from cluster_manager import ClusterManager, main
 from kvstore.client import KVStoreClient
+from kvstore.manager import past_queries
 from kvstore.manager.moments import shown
 from kvstore.manager.nodes import LocalNodes
 from kvstore.manager.point_in_time import PastState
@@ -30,6 +32,7 @@ class Accident(NamedTuple):
 
     cluster: Cluster
     at: str
+    killed: str  # the node that was down meanwhile, and has a gap in its log
 
 
 def write(client: KVStoreClient, first: int, end: int) -> None:
@@ -48,7 +51,7 @@ def accident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Accident]:
         )
         with cluster.client() as client:
             write(client, 0, KEYS)
-            cluster.kill(cluster.primary())
+            cluster.kill(killed := cluster.primary())
             write(client, KEYS, 2 * KEYS)
             client.execute("HSET", "user:h", "a", "1", "b", "2")
             client.execute("SET", "user:ttl", "v", "EX", "3000")
@@ -59,7 +62,8 @@ def accident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Accident]:
             client.execute("SET", "user:1", "since")
             client.execute("SET", "user:new", "since")
         cluster.heal()
-        yield Accident(cluster, moment_before_the_deletion(cluster, tmp_path_factory.mktemp("now")))
+        at = moment_before_the_deletion(cluster, tmp_path_factory.mktemp("now"))
+        yield Accident(cluster, at, killed)
 
 
 def moment_before_the_deletion(cluster: Cluster, directory: Path) -> str:
@@ -195,12 +199,73 @@ def test_restore_when_the_nodes_were_told_by_variables_then_looks_where_they_wri
     assert ClusterManager(data_dir=tmp_path).restore_places == (tmp_path, Path("/srv/shared"))
 
 
+@pytest.mark.parametrize(
+    ("term", "index", "outcome"),
+    [
+        (1, 30, "the state after entry 30"),
+        (1, 31, "entry 31, which the log here lacks"),
+        (2, 30, "entry 30, which the log here lacks"),  # another primary has replaced it
+        (1, 29, "not sure yet"),
+    ],
+)
+def test_restore_when_one_log_is_at_hand_then_it_must_match_the_primarys(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    term: int,
+    index: int,
+    outcome: str,
+) -> None:
+    write_member(tmp_path, "a", entries(1, 30))
+    monkeypatch.setattr(past_queries, "_last_committed_entry", lambda *_: ("b", term, index))
+    monkeypatch.setattr(past_queries, "CATCH_UP_S", 0)
+    path = tmp_path / "then.kv"
+
+    status = restore("--at", shown(second(40)), "--from", tmp_path / "a", "--to", path)
+
+    assert outcome in "".join(capsys.readouterr())
+    assert (status == 0) == path.exists() == ((term, index) == (1, 30))
+
+
+@pytest.mark.cluster
+def test_restore_when_only_one_nodes_directory_is_at_hand_then_asks_the_cluster(
+    accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """As on a machine of a real cluster: there is no record of a manager either."""
+    cluster, path = accident.cluster, tmp_path / "look.kv"
+    backups = cluster.manager.restore_places[1]
+    endpoints = ["--endpoints", str(cluster.address("node1"))]
+    for node_id, more in zip(cluster.others(accident.killed), ([], endpoints), strict=True):
+        with cluster.client() as client:
+            client.execute("SET", "last", node_id)
+        where = "--from", f"{cluster.node(node_id).directory},{backups}", "--data-dir", tmp_path
+
+        assert restore("--at", datetime.now(UTC).isoformat(), "--to", path, *where, *more) == 0
+
+        assert load_copy(path)[1].keys.get(b"last") == node_id.encode()
+        assert "FLUSHALL deleted 6,004" in capsys.readouterr().out
+
+
+@pytest.mark.cluster
+def test_restore_when_the_backup_is_on_another_machine_then_names_its_node(
+    accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cluster, at, _ = accident
+    ignored = shutil.ignore_patterns("*.kept")
+    shutil.copytree(cluster.node("node1").directory, tmp_path / "node1", ignore=ignored)
+
+    assert restore("--at", at, "--to", tmp_path / "look.kv", "--data-dir", tmp_path) == 1
+
+    other = cluster.others(accident.killed)[0]
+    assert f"{other} ({cluster.address(other)})" in capsys.readouterr().err
+
+
 @pytest.mark.cluster
 def test_restore_when_only_some_keys_are_wanted_then_puts_them_back_while_the_cluster_runs(
     accident: Accident,
 ) -> None:
     """What was written since under other keys stays. Done again, it changes nothing."""
-    cluster, at = accident
+    cluster, at, _ = accident
     said: list[str] = []
     with cluster.client() as client:
         cluster.manager.put_back("user:*", at, report=said.append)
@@ -227,7 +292,7 @@ def test_restore_when_all_was_deleted_after_a_failover_then_a_new_cluster_is_as_
     accident: Accident,
 ) -> None:
     """A second restore can go back further, into the time of the old cluster."""
-    cluster, at = accident
+    cluster, at, _ = accident
     with pytest.raises(ManagerError, match="--action stop"):
         cluster.manager.restore_past(at, force=True, report=silent)
     cluster.manager.stop(silent)

@@ -1,0 +1,112 @@
+"""Queries to the running cluster for a point-in-time recovery with only one machine's files.
+
+The logs of a minority may lack the last writes, or end with entries that were never committed. The
+primary can rule out both: if its last entry is committed, and the local log has an entry with the same
+index and term, then both logs are identical up to there (log matching, paper 5.3).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from kvstore.manager.client_port import ask
+from kvstore.manager.reports import ManagerError
+from kvstore.manager.status import ClusterStatus, look_at_all, survey
+from kvstore.settings.address import Address
+from kvstore.state.past import Past
+
+TIMEOUT_S: Final = 10.0  # an election takes 8 s at most with the default timers
+CATCH_UP_S: Final = 3.0  # for the local node to receive an entry that is committed
+POLL_S: Final = 0.1
+
+
+def confirm(past: Past, endpoints: Sequence[Address], reread: Callable[[], Past]) -> Past:
+    """The same past, read again, with all writes up to now confirmed by its cluster.
+
+    The nodes are asked at ``endpoints``, or else at the addresses that the log has. Raises ManagerError
+    with the reason if the cluster can't confirm it.
+    """
+    primary, term, index = _last_committed_entry(past.cluster_id, _addresses(past, endpoints))
+    deadline = time.monotonic() + CATCH_UP_S
+    while not (past := reread()).has_entry(term, index):
+        if time.monotonic() > deadline:
+            raise ManagerError(
+                f"it has committed entry {index}, which the log here lacks. Start this machine's node and "
+                f"let it catch up, or run the command on the machine of {primary}"
+            )
+        time.sleep(POLL_S)
+    return past._replace(committed_index=max(index, past.committed_index), is_confirmed=True)
+
+
+def nodes_covering(past: Past, endpoints: Sequence[Address], unix_ms: int) -> list[str]:
+    """The nodes whose machines have a backup and the log for this moment, with their addresses."""
+    try:
+        if past.last_membership().has_quorum(past.members):
+            return []  # the cluster is on this machine
+        nodes = _status(past.cluster_id, _addresses(past, endpoints)).nodes
+    except ManagerError:
+        return []
+    return [
+        f"{node.node_id} ({node.address})"
+        for node in nodes
+        if node.restorable_since_ms is not None and node.restorable_since_ms <= unix_ms
+    ]
+
+
+def _addresses(past: Past, endpoints: Sequence[Address]) -> Sequence[Address]:
+    """The addresses at which to ask. Raises ManagerError if none is known."""
+    addresses = endpoints or [Address(m.host, m.port) for m in past.last_membership().members]
+    if not addresses:
+        raise ManagerError("no address of a node is known. Name one with --endpoints HOST:PORT")
+    return addresses
+
+
+def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tuple[str, int, int]:
+    """The primary's name, and the term and index of its last entry, once that is committed."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while True:
+        status = _status(cluster_id, addresses)
+        if status.healthy and status.primary:
+            row = status.row(status.primary)
+            if (index := _await_commit(row.address, row.term or 0, deadline)) is not None:
+                return row.node_id, row.term or 0, index
+        has_majority = 2 * sum(node.role is not None for node in status.nodes) > len(status.nodes)
+        if not has_majority or time.monotonic() > deadline:
+            raise ManagerError(
+                "no majority of its nodes follows a primary. Start the missing nodes, or save all that a "
+                "survivor has: --action backup --to FILE --from-node HOST:PORT"
+            )
+        time.sleep(POLL_S)
+
+
+def _status(cluster_id: str, addresses: Sequence[Address]) -> ClusterStatus:
+    """The status of this cluster. Raises ManagerError if none of its nodes answers."""
+    rows = look_at_all([(address, "") for address in addresses])
+    if ours := {row.node_id: row for row in rows if row.cluster_id == cluster_id}:
+        return survey(list(ours.values()), cluster_id)
+    if locked := next((row for row in rows if row.locked), None):
+        raise ManagerError(f"{locked.address} {locked.problem}")
+    raise ManagerError(
+        f"none of its nodes answers at {', '.join(map(str, addresses))}. Start them, or name one that "
+        "runs with --endpoints HOST:PORT"
+    )
+
+
+def _await_commit(primary: Address, term: int, deadline: float) -> int | None:
+    """The index of the primary's last entry, once it is committed; None if its term ends before."""
+    index = None
+    while time.monotonic() <= deadline:
+        try:
+            status = ask(primary, "STATUS")
+            index = index or int(str(status.get("last_index")))
+            commit_index = int(str(status.get("commit_index")))
+        except (OSError, ValueError):
+            return None
+        if status.get("term") != term or status.get("last_term") != term:
+            return None
+        if commit_index >= index:
+            return index
+        time.sleep(POLL_S)
+    return None
