@@ -18,15 +18,27 @@ PROGRAMS = (
 # Other people's packages have these names too. This is how ours begin.
 PACKAGES = {"raft": '"""Raft: a state'}
 PACKAGES_OF_TOOLS = ("psutil", "rich")
+# Top-level names that this project installs. On PyPI they belong to others, or to nobody yet, so no message
+# may tell anybody to install them by name.
+OWN_NAMES = (
+    *("raft", "kvstore", "kv_store_server", "cluster_manager", "example_client"),
+    *("kv_client", "kv_errors", "tests", "benchmarks"),
+)
+_ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 
 def check_python() -> None:
-    """Raises ImportError if this Python is too old. Lets programs explain all such errors."""
+    """Raises ImportError if this Python is too old, or lacks ``raft``. Lets programs explain such errors."""
     if os.path.basename(sys.argv[0]) in PROGRAMS:
         explain_errors()
     if sys.version_info < (3, 11):  # noqa: UP036
         version = ".".join(map(str, sys.version_info[:3]))
         raise ImportError(f"Python 3.11 or newer is needed, and {sys.executable} is {version}")
+    from importlib.util import find_spec
+
+    # A directory without its files is left if pip has removed the package, but not its __pycache__.
+    if "raft" not in sys.modules and getattr(find_spec("raft"), "origin", None) is None:
+        raise ImportError(_repair("raft"))
 
 
 def explain_errors() -> None:
@@ -78,19 +90,42 @@ def explained(error: ImportError) -> str:
                 f"{file} is another package named {ours}, and hides the one that belongs here. Rename "
                 "it, or install this program into a virtual environment of its own"
             )
+    if name == "raft" and not _is_clone():
+        return _repair(error.name)  # pip has put another version of the library in its place
     if find_spec(name) is not None:
         return ""
+    if name in OWN_NAMES:
+        return _repair(name)
     return (
         f"this Python has no {name}: pip install {_source_of(name)}, or use the Python that has it, "
         "as .venv/bin/python"
     )
 
 
+def _is_clone() -> bool:
+    """Whether this program runs from its source directory, and was not installed by pip."""
+    return os.path.exists(os.path.join(_ROOT, "kv_store_server.py")) and os.path.exists(
+        os.path.join(_ROOT, "requirements.txt")
+    )
+
+
+def _repair(name: str) -> str:
+    """How to get back a module or a package that is a part of this project."""
+    if _is_clone():
+        return f"{name} is a part of this project, and is missing in {_ROOT}: copy or clone all of it again"
+    why = ""
+    if name.partition(".")[0] == "raft":
+        why = " Installing or uninstalling durable-raft in the same environment does that."
+    return (
+        f"{name} is a part of kv-store-server, and was removed or replaced.{why} To repair it, run this in "
+        f"a clone of the project: {sys.executable} -m pip install --force-reinstall --no-deps ."
+    )
+
+
 def _source_of(name: str) -> str:
     """What to give pip for this package."""
-    clone = os.path.join(os.path.dirname(__file__), "..")
     try:
-        with open(os.path.join(clone, "requirements.txt"), encoding="utf-8") as file:
+        with open(os.path.join(_ROOT, "requirements.txt"), encoding="utf-8") as file:
             is_for_users = any(line.startswith(name) for line in file)
     except FileNotFoundError:
         return " ".join(PACKAGES_OF_TOOLS if name in PACKAGES_OF_TOOLS else (name,))

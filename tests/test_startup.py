@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.startup import PROGRAMS
+from kvstore.startup import PACKAGES, PROGRAMS
 from kvstore.version import VERSION
 from tests.support.program import ROOT
 
@@ -142,6 +143,39 @@ def test_client_library_when_the_application_has_a_module_raft_then_names_it(
 
     last = done.stderr.splitlines()[-1]
     assert last.startswith(f"ImportError: {tmp_path}/raft.py is another package named raft")
+
+
+@pytest.mark.parametrize(
+    ("left", "code"),
+    [
+        ("", "import kv_client"),
+        ("", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
+        ("__pycache__", "from kvstore import KVStoreClient"),
+        ("__init__.py", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
+    ],
+)
+def test_installed_store_when_the_library_took_its_raft_away_then_says_how_to_repair_it(
+    tmp_path: Path, left: str, code: str
+) -> None:
+    """After durable-raft was uninstalled, or another version of it installed. ``raft`` on PyPI is not ours."""
+    for name in ("kvstore", "kv_client.py", "kv_store_server.py"):
+        copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
+        copy(ROOT / name, tmp_path / name)
+    if left:
+        (tmp_path / "raft/__pycache__").mkdir(parents=True)
+    if left == "__init__.py":
+        (tmp_path / "raft/__init__.py").write_text(f'{PACKAGES["raft"]}"""')
+
+    done = subprocess.run(
+        [sys.executable, "-ES", "-c", code],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.stderr.endswith(" -m pip install --force-reinstall --no-deps .\n")
+    assert "durable-raft" in done.stderr and "pip install raft" not in done.stderr
 
 
 def test_program_that_needs_only_the_errors_loads_little() -> None:
