@@ -28,7 +28,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
-from functools import partial
 from ipaddress import ip_address
 from typing import Final
 
@@ -38,7 +37,7 @@ from rich.live import Live
 from rich.text import Text
 
 from kvstore.client.login import parse_addresses
-from kvstore.client.screen import steady
+from kvstore.client.screen import ArgumentParser, escaped, print_error, print_text, steady
 from kvstore.manager.backups import verify
 from kvstore.manager.client_port import current_login, use_login
 from kvstore.manager.manager import BASE_PORT_DEFAULT, SERVER_SCRIPT, ClusterManager
@@ -88,16 +87,16 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
         )
         return _manage(manager, options)
     except ConfigError as error:
-        print(f"cluster_manager: {error}\nTry --help.", file=sys.stderr)
+        print_error(f"cluster_manager: {error}\nTry --help.")
         return 2
     except (ManagerError, psutil.Error, OSError) as error:
-        print(f"cluster_manager: {_explained(error, options.data_dir)}", file=sys.stderr)
+        print_error(f"cluster_manager: {_explained(error, options.data_dir)}")
         return 1
     except KeyboardInterrupt:
         hint = "--action status shows which nodes run"
         if options.action == "import":
             hint = "to continue, run the same command again"
-        print(f"cluster_manager: interrupted; {hint}", file=sys.stderr)
+        print_error(f"cluster_manager: interrupted; {hint}")
         return EXIT_INTERRUPTED
 
 
@@ -249,7 +248,7 @@ def _monitor(operator: ClusterOperator) -> None:
         now = datetime.now(UTC).astimezone()
         line = f"{now.isoformat(timespec='milliseconds')} {event}"
         if console.is_terminal:
-            console.print(Text(line))
+            console.print(Text(escaped(line)))
         else:
             _say(line)
 
@@ -264,7 +263,7 @@ def _monitor(operator: ClusterOperator) -> None:
             operator.monitor(report)
     except KeyboardInterrupt:
         hint = " (--action stop stops them)" if operator.nodes else ""
-        print(f"The monitor ends; the nodes keep running{hint}.")
+        print_text(f"The monitor ends; the nodes keep running{hint}.")
 
 
 # ---- Output --------------------------------------------------------------------------------------
@@ -273,15 +272,15 @@ def _monitor(operator: ClusterOperator) -> None:
 def _show(status: ClusterStatus, options: argparse.Namespace) -> int:
     """Print the status; the exit status that goes with it."""
     if options.json:
-        print(json.dumps({**asdict(status), "degraded": status.degraded}, indent=2))
+        print_text(json.dumps({**asdict(status), "degraded": status.degraded}, indent=2))
     else:
         console = _console()
         console.print(picture(status, console.width))
         here = [node for node in status.nodes if node.managed]
         if not all(node.alive for node in here):
-            print("Start the nodes that are down here: --action start")
+            print_text("Start the nodes that are down here: --action start")
         if here and not any(node.alive for node in here):
-            print("See a cluster on other machines: --action status --endpoints HOST:PORT")
+            print_text("See a cluster on other machines: --action status --endpoints HOST:PORT")
     return 0 if status.healthy else 1
 
 
@@ -293,7 +292,7 @@ def _console() -> Console:
 def _say(text: str) -> None:
     """Print a line. If that is not possible any more, the work goes on without it."""
     try:
-        print(text, flush=True)
+        print_text(text)
     except OSError as error:  # a pipe that nobody reads, a full disk, a terminal that is gone
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if not isinstance(error, BrokenPipeError):
@@ -302,7 +301,7 @@ def _say(text: str) -> None:
             )
 
 
-_say_aside = steady(partial(print, file=sys.stderr, flush=True))
+_say_aside = steady(print_error)
 
 
 def _progress() -> Report:
@@ -448,7 +447,7 @@ def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str] | None]:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = ArgumentParser(
         usage="%(prog)s --action ACTION [--nodes N] [--base-port PORT] [--data-dir DIR] "
         "[-- SERVER-FLAGS]\n       %(prog)s --action ACTION --endpoints HOST:PORT,...",
         description=_DESCRIPTION,

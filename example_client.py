@@ -24,6 +24,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -33,6 +34,7 @@ from kvstore.client import DEFAULT_NODES, JSONValue, KVStoreClient
 from kvstore.client.loader import LoadError, load
 from kvstore.client.login import Login, parse_addresses
 from kvstore.client.prompt import interact
+from kvstore.client.screen import ArgumentParser, print_error, print_text
 from kvstore.errors import KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.manual import MANUAL, HelpFormatter
 from kvstore.startup import explained
@@ -100,7 +102,7 @@ class ClaimError(Exception):
 
 
 def say(text: str) -> None:
-    print(text, flush=True)
+    print_text(text)
 
 
 def claim(text: str, holds: bool) -> None:
@@ -421,9 +423,7 @@ def _node_list(text: str) -> list[str]:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        description=_DESCRIPTION, epilog=_EPILOG, formatter_class=HelpFormatter
-    )
+    parser = ArgumentParser(description=_DESCRIPTION, epilog=_EPILOG, formatter_class=HelpFormatter)
     parser.add_argument("--version", action="version", version=f"%(prog)s {VERSION}")
     action = parser.add_mutually_exclusive_group(required=True)
     action.add_argument(
@@ -466,7 +466,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 return 0 if load(client, options.load, options.key_field, say) else 1
             if options.demo == "interactive":
                 _check_that_one_answers(client)
-                interact(client, None if sys.stdin.isatty() else sys.stdin, say)
+                # The prompt escapes what it shows, and then adds colors of its own.
+                lines = None if sys.stdin.isatty() else sys.stdin
+                interact(client, lines, partial(print, flush=True))
             else:
                 run_demos(client, list(DEMOS) if options.demo == "all" else [options.demo])
     except ClaimError as error:
@@ -495,7 +497,7 @@ def _tolerate_any_text() -> None:
 
 
 def _fail(why: str) -> int:
-    print(why, file=sys.stderr)
+    print_error(why)
     return 1
 
 

@@ -331,6 +331,7 @@ def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
         ("LOLWUT 5", "LOLWUT is a command of Redis that this store does not have."),
         ("HELP migrate", "MIGRATE is a command of Redis that this store does not have."),
         ("MIGRAET", "Did you mean MIGRATE? MIGRATE is a command of Redis"),
+        ("HELP bf.add", 'see docs/FROM_REDIS.md ("What is missing")'),
         ("get", "Usage: GET key"),
         ("SCAN 0 MATCH", "Usage: SCAN cursor [MATCH pattern]"),
         ("AUTH", "Usage: AUTH [user] password"),
@@ -346,6 +347,60 @@ def test_prompt_when_a_request_is_mistyped_then_says_what_would_be_right(
         prompt.interact(client, [line], said.append)
 
     assert advice in said[0]
+
+
+@pytest.mark.parametrize("line", ["JSON.GET k", "ft.search index word", "BF.ADD filter x"])
+def test_prompt_when_a_command_is_of_a_module_then_points_to_what_is_missing(
+    interact, line: str
+) -> None:
+    said = interact(line)
+
+    assert said.count("What is missing") == 1
+    assert "Did you mean" not in said
+
+
+CONTROLS = "\x1b[2J\x07\r\x08\x7f\x9b\u202e\u2066"
+CONTROLS_SHOWN = r"\u001b[2J\u0007\r\b\u007f\u009b\u202e\u2066"
+
+
+@pytest.mark.parametrize(
+    ("reply", "shown"),
+    [
+        (f"a\r\nb{CONTROLS}".encode(), f"a\nb{CONTROLS_SHOWN}"),
+        (CONTROLS.encode(), f'"{CONTROLS_SHOWN}"'),
+        (b"a\n\x9b", "a\n\\udc9b"),
+        ('["\x9b"]'.encode(), r'["\u009b"]'),
+        ([b'a\n2) "b"', b"c"], '1) "a\\n2) \\"b\\""\n2) "c"'),
+        (CONTROLS, CONTROLS_SHOWN),
+        (BadRequestError(CONTROLS), f"(BAD_REQUEST) {CONTROLS_SHOWN}"),
+        ("Grüße 👩\u200d💻", "Grüße 👩\u200d💻"),
+    ],
+)
+def test_prompt_when_a_reply_has_control_characters_then_shows_them_escaped(
+    interact, monkeypatch, reply: object, shown: str
+) -> None:
+    def execute(*_: object) -> object:
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+    monkeypatch.setattr(KVStoreClient, "execute", execute)
+
+    assert interact("GET k").startswith(f"{shown}\n  [no node, ")
+
+
+def test_load_when_names_have_control_characters_then_shows_them_escaped(
+    cluster, tmp_path: Path, capsys
+) -> None:
+    """The name of the file, and that of a key which is left out."""
+    dump = tmp_path / f"{CONTROLS}.rdb"
+    dump.write_bytes(b"REDIS0011\xfe\x14\x00\x03a\n\x1b\x01x\xff" + bytes(8))
+
+    assert run(cluster, "--load", str(dump)) == 1
+
+    said = capsys.readouterr().out
+    assert f"{CONTROLS_SHOWN}.rdb" in said and "\na\\n\\u001b: it is in database 20" in said
+    assert said.replace("\n", "").isprintable()
 
 
 # The client library refuses these, because they concern one connection, and it has many.
@@ -495,6 +550,19 @@ def test_prompt_when_typed_at_then_remembers_lines_but_no_password(
     history = (tmp_path / "history").read_text()
     assert "+GET k" in history
     assert "hush" not in history
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["missing/history", ".", "~no-such-user/history"])
+def test_prompt_when_no_history_file_can_be_used_then_works_without(
+    lines_of: Callable[[str], list[str]], tmp_path: Path, monkeypatch, caplog, place: str
+) -> None:
+    """No such directory, a directory in its place, and no home at all."""
+    path = Path(place) if place.startswith("~") else tmp_path / place
+    monkeypatch.setattr(prompt, "HISTORY_FILE", path)
+
+    assert lines_of("GET k\nGET m\n\x04") == ["GET k", "GET m"]
+    assert not caplog.records
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from kvstore.client import KVStoreClient, json_values, rdb_file
-from kvstore.client.screen import steady, steady_console
+from kvstore.client.screen import escaped_line, steady, steady_console
 from kvstore.client.set_requests import Request, requests_to_set
 from kvstore.data.rdb import Content, RdbError
 from kvstore.errors import BadRequestError, KVError
@@ -431,7 +431,7 @@ def _store(
         if not position.bad:
             say(f"{left_out} names all that is left out. It begins with:")
     for name, why in faults[: max(FAULTS_SHOWN_MAX - position.bad, 0)]:
-        say(f"{name}: {why}")
+        say(escaped_line(f"{name}: {why}"))
     if position.bad <= FAULTS_SHOWN_MAX < position.bad + len(faults):
         say("(and more, which that file names)")
     position.offset += sum(len(line.raw) for line in batch)
@@ -446,7 +446,7 @@ def _write_down(left_out: Path, faults: Iterable[tuple[str, str]]) -> None:
     with open(left_out, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         for name, why in faults:
             row = json.dumps({"name": name, "why": why}, ensure_ascii=False)
-            file.write(row.encode(errors="backslashreplace") + b"\n")
+            file.write(escaped_line(row).encode() + b"\n")
 
 
 # ---- Progress ------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import os
 import re
 import sys
 import threading
@@ -19,7 +20,9 @@ from pathlib import Path
 from textwrap import fill, indent
 from typing import Final
 
+from kvstore import manual
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
+from kvstore.client.screen import escaped, print_error
 from kvstore.commands.dispatch import check
 from kvstore.commands.lines import TYPED_WORD, split_line
 from kvstore.commands.registry import COMMANDS, acting, is_asked_for, without_secrets
@@ -32,7 +35,7 @@ from kvstore.errors import (
 )
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.command import Command
-from kvstore.protocol.redis_names import REDIS_ALONE
+from kvstore.protocol.redis_names import REDIS_ALONE, module_hint
 from kvstore.protocol.replies import (
     OK,
     Argv,
@@ -73,7 +76,7 @@ def interact(client: KVStoreClient, lines: Iterable[str] | None, say: Say = prin
                 case ["QUIT" | "EXIT"]:
                     return
                 case ["HELP", *words]:
-                    say(help_text(words[0] if words else None))
+                    say(escaped(help_text(words[0] if words else None)))
                 case _:
                     say(_answer(person, argv))
 
@@ -116,13 +119,13 @@ def _answer(person: _Person, argv: Argv) -> str:
     started_s = time.monotonic()
     try:
         with _sign_of_life():
-            shown = show(person.execute(argv))
+            shown = escaped(show(person.execute(argv)))
     except KVError as error:
-        shown = "\n  ".join([_red(show(error)), *_advice(argv, error)])
+        shown = "\n  ".join([_red(show(error)), *map(escaped, _advice(argv, error))])
     except KeyboardInterrupt:
         shown = _red("(cancelled: if this was a write, it may have been done)")
     elapsed_ms = (time.monotonic() - started_s) * 1000
-    return f"{shown}\n  [{person.client.last_node or 'no node'}, {elapsed_ms:.1f} ms]"
+    return f"{shown}\n  [{escaped(person.client.last_node or 'no node')}, {elapsed_ms:.1f} ms]"
 
 
 def _advice(argv: Argv, error: KVError) -> Iterator[str]:
@@ -131,7 +134,9 @@ def _advice(argv: Argv, error: KVError) -> Iterator[str]:
     if type(error) is AccessError and "TLS" not in text:
         yield f"Or log in here: {COMMANDS['AUTH'].usage}"
     elif text.startswith("unknown command"):
-        yield _hint(name)
+        # For a command of a module, the error has the hint already, unless an older node has sent it.
+        if manual.MISSING not in text:
+            yield _hint(name)
     elif text.startswith(("wrong number", "syntax error")) and name in COMMANDS:
         yield f"Usage: {COMMANDS[name].usage}"
     elif type(error) is NoPrimaryError:
@@ -144,6 +149,8 @@ def _advice(argv: Argv, error: KVError) -> Iterator[str]:
 
 def _hint(name: str) -> str:
     """What to do instead of a command that is not here."""
+    if hint := module_hint(name.encode()):
+        return f"{name} {hint}."
     if name in REDIS_ALONE:
         return (
             f"{name} is a command of Redis that this store does not have. HELP lists the commands."
@@ -156,14 +163,15 @@ def _hint(name: str) -> str:
 
 
 def _red(text: str) -> str:
-    return f"\x1b[31m{text}\x1b[0m" if sys.stdout.isatty() else text
+    """The text escaped, and in red on a terminal."""
+    return f"\x1b[31m{escaped(text)}\x1b[0m" if sys.stdout.isatty() else escaped(text)
 
 
 @contextmanager
 def _sign_of_life() -> Iterator[None]:
     """On a terminal, say after a second why there is no answer yet."""
     text = "  no answer yet: the nodes may be electing a primary (Ctrl-C cancels)"
-    timer = threading.Timer(SILENCE_S, print, [text], {"file": sys.stderr, "flush": True})
+    timer = threading.Timer(SILENCE_S, print_error, [text])
     timer.daemon = True
     if sys.stderr.isatty():
         timer.start()
@@ -190,12 +198,28 @@ def lines_from_terminal(
     from prompt_toolkit.shortcuts import confirm
 
     class History(FileHistory):
+        """The history of this session, and of earlier ones if the file can be used."""
+
+        def load_history_strings(self) -> Iterable[str]:
+            try:
+                return [*super().load_history_strings()]
+            except OSError:
+                return []
+
+        def store_string(self, string: str) -> None:
+            with suppress(OSError, UnicodeError):
+                super().store_string(string)
+
         def append_string(self, string: str) -> None:
             if not _is_secret(string):
                 super().append_string(string)
 
+    try:
+        history = History(HISTORY_FILE.expanduser())
+    except RuntimeError:  # no HOME, and no entry in the user database
+        history = History(os.devnull)
     session: PromptSession[str] = PromptSession(
-        history=History(HISTORY_FILE.expanduser()),
+        history=history,
         completer=NestedCompleter.from_nested_dict(completions()),
         # Otherwise a completion that is being looked up swallows the Tab key.
         complete_while_typing=False,
@@ -348,10 +372,19 @@ def show(reply: Reply) -> str:
         case EncodedReply() | Later() | Parts():
             return repr(reply)  # servers alone have these
         case dict():
-            return "\n".join(f"{show(key)}: {show(value)}" for key, value in reply.items())
+            return "\n".join(
+                f"{_show_item(key)}: {_show_item(value)}" for key, value in reply.items()
+            )
         case _:
-            items = (indent(show(item), "   ").lstrip() for item in reply)
+            items = (indent(_show_item(item), "   ").lstrip() for item in reply)
             return "\n".join(f"{n}) {item}" for n, item in enumerate(items, 1)) or "(none)"
+
+
+def _show_item(reply: Reply) -> str:
+    """An element of a list or a map. Text stays on one line, so that it can't pass for more elements."""
+    if isinstance(reply, bytes) and isinstance(text := json_or_text(reply), str):
+        return json.dumps(text, ensure_ascii=False)
+    return show(reply)
 
 
 def _show_value(stored: bytes) -> str:

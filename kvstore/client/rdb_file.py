@@ -17,6 +17,7 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvstore.client.screen import escaped_line
 from kvstore.commands.registry import crc16_slot
 from kvstore.data.crc64 import crc64
 from kvstore.data.rdb import (
@@ -163,7 +164,7 @@ class _File:
         except UnknownTypeError as error:
             place = "at" if code < _FIRST_OPCODE else "behind"
             raise RdbError(
-                f'it can\'t be read on {place} "{printable(key)}": {error}, so nobody can tell where the next '
+                f'it can\'t be read on {place} "{escaped_line(printable(key))}": {error}, so nobody can tell where the next '
                 "key begins. Import from the running server, where each key comes by itself"
             ) from error
         except ValueError as error:

@@ -1,25 +1,77 @@
-"""Output that may fail. A pipe that nobody reads, a full disk or a lost terminal ends no work that is half done."""
+"""Terminal output of the prompt, the loader and the manager.
+
+Rule 1: keys, values, file names and the replies of servers are data. Everything is printed through
+``escaped``, so that the terminal shows control characters and does not obey them.
+Rule 2: a pipe that nobody reads, a full disk or a lost terminal ends no work that is half done (``steady``).
+"""
 
 from __future__ import annotations
 
+import argparse
 import io
+import json
+import re
+import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import IO, TYPE_CHECKING, TextIO, cast
+from typing import IO, TYPE_CHECKING, Final, NoReturn, TextIO, cast
 
 if TYPE_CHECKING:
     from rich.console import Console
 
 # A closed file raises the second one.
 _FAILURES = OSError, ValueError
+# C0 without the line feed, DEL and C1; Unicode's bidirectional controls and line separators; and the
+# surrogates that stand for bytes that are not UTF-8.
+_CONTROL: Final = re.compile(
+    r"[\x00-\x09\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+)
+
+
+def escaped(text: str) -> str:
+    """The text with control characters as JSON escapes, such as ``\\u001b``. Line breaks stay."""
+    return _CONTROL.sub(_json_escape, text.replace("\r\n", "\n"))
+
+
+def escaped_line(text: str) -> str:
+    """A name for one line of output: like ``escaped``, but line breaks are escaped too."""
+    return _CONTROL.sub(_json_escape, text).replace("\n", "\\n")
+
+
+def _json_escape(found: re.Match[str]) -> str:
+    return json.dumps(found[0])[1:-1]
+
+
+def print_text(text: str) -> None:
+    """Print escaped text on standard output."""
+    _print(text, sys.stdout)
+
+
+def print_error(text: str) -> None:
+    """Print escaped text on standard error."""
+    _print(text, sys.stderr)
+
+
+def _print(text: str, stream: TextIO | None) -> None:
+    if stream is not None:
+        encoding = stream.encoding or "utf-8"  # it may lack some characters
+        stream.write(escaped(text).encode(encoding, "backslashreplace").decode(encoding) + "\n")
+        stream.flush()
+
+
+class ArgumentParser(argparse.ArgumentParser):
+    """An argument parser that escapes the arguments that its errors repeat."""
+
+    def error(self, message: str) -> NoReturn:
+        super().error(escaped(message))
 
 
 def steady(say: Callable[[str], object]) -> Callable[[str], None]:
-    """The same function for lines of text, which never fails for the sake of the output."""
+    """A wrapper of ``say`` that escapes the text, and ignores errors of the output."""
 
     def say_if_possible(text: str) -> None:
         with suppress(*_FAILURES):
-            say(text)
+            say(escaped(text))
 
     return say_if_possible
 

@@ -21,12 +21,13 @@ from hashlib import sha1
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, cast
 
+from rich.markup import escape
 from rich.progress import Progress
 
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, databases_of
 from kvstore.client.login import Login
-from kvstore.client.screen import steady, steady_console
+from kvstore.client.screen import escaped_line, steady, steady_console
 from kvstore.client.set_requests import Request, dump_in_pieces
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb import (
@@ -223,7 +224,7 @@ class LeftOut:
         name = key.decode(errors="backslashreplace")
         self._file = self._file or create(self._path)
         row = {"key": name, "database": database, "why": why}
-        self._file.write(json.dumps(row, ensure_ascii=False).encode() + b"\n")
+        self._file.write(escaped_line(json.dumps(row, ensure_ascii=False)).encode() + b"\n")
         self._counts[why] += 1
         if self._counts[why] <= NAMED_MAX:
             # In quotes, because a name may be empty or have a comma; and nothing for the terminal.
@@ -254,7 +255,7 @@ def bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
         yield lambda done: None
         return
     with Progress(*Progress.get_default_columns(), console=steady_console(sys.stderr)) as progress:
-        task = progress.add_task(title, total=total)
+        task = progress.add_task(escape(escaped_line(title)), total=total)
         yield lambda done: progress.update(task, completed=done)
 
 

@@ -10,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from kvstore import manual
+from kvstore.client.screen import escaped, escaped_line
 from kvstore.manager.moments import moment_of
 from kvstore.manager.status import NOT_JOINED, ClusterStatus, NodeRow
 
@@ -26,7 +27,7 @@ def picture(status: ClusterStatus, width: int) -> Group:
     """
     place = "address" if len({node.host for node in status.nodes}) > 1 else "port"
     rows = [_cells(node, place) for node in status.nodes]
-    columns = {name: [row[name] for row in rows] for name in rows[0]}
+    columns = {name: [escaped_line(row[name]) for row in rows] for name in rows[0]}
     columns = {name: cells for name, cells in columns.items() if any(cells)}
     if _excess(columns, width) > 0:
         columns.pop(place)
@@ -37,27 +38,34 @@ def picture(status: ClusterStatus, width: int) -> Group:
         justify: Literal["left", "right"] = "left" if name in ("node", "role") else "right"
         table.add_column(name, justify=justify, no_wrap=True)
     for node, row in zip(status.nodes, zip(*columns.values(), strict=True), strict=True):
-        table.add_row(*row, style=_style(node, status))
-    return Group(table, *map(Text, _remarks(status)), verdict(status), *map(Text, _advice(status)))
+        table.add_row(*map(Text, row), style=_style(node, status))
+    return Group(
+        table, *map(_text, _remarks(status)), verdict(status), *map(_text, _advice(status))
+    )
+
+
+def _text(text: str, style: str = "") -> Text:
+    """Text that is shown as it is: without markup, and with control characters escaped."""
+    return Text(escaped(text), style=style)
 
 
 def verdict(status: ClusterStatus) -> Text:
     """How the cluster is, in one sentence."""
     if status.is_silent:
-        return Text("Not known: no node answers at the addresses in --endpoints.", style=_BAD)
+        return _text("Not known: no node answers at the addresses in --endpoints.", style=_BAD)
     if not status.is_known:
-        return Text("Not known: the nodes answer, but refuse access.", style=_BAD)
+        return _text("Not known: the nodes answer, but refuse access.", style=_BAD)
     if not status.healthy:
         why = NOT_JOINED if status.is_waiting else "no majority of the voters follows a primary"
         if stranded := status.stranded:
             why = stranded
         if status.primary and not status.row(status.primary).serving:
             why = f"{status.primary} is primary, but can't serve now"
-        return Text(f"Not healthy: {why}.", style=_BAD)
+        return _text(f"Not healthy: {why}.", style=_BAD)
     how, style = ("Degraded", _DOUBTFUL) if status.degraded else ("Healthy", _GOOD)
     if status.stranger:
         how, style = f"{how}, but another cluster", _DOUBTFUL
-    return Text(f"{how}: {status.primary} is primary; {status.tolerance}.", style=style)
+    return _text(f"{how}: {status.primary} is primary; {status.tolerance}.", style=style)
 
 
 def _advice(status: ClusterStatus) -> list[str]:

@@ -370,3 +370,25 @@ def test_lags_when_the_primary_was_asked_a_moment_earlier_then_it_is_asked_again
 
     assert status.committed == 10
     assert status.lags(status.committed)
+
+
+# ---- Text of others ------------------------------------------------------------------------------
+
+
+def test_picture_when_nodes_send_markup_or_control_characters_then_shows_them_as_text():
+    odd = seen("[/b]:smile:\x1b[2J", trouble="[red]\x9b\u202e\rfull")
+
+    text = "\n".join(shown(status_of(seen("node1", "PRIMARY"), odd).judged(10)))
+
+    assert "\n" + r"[/b]:smile:\u001b[2J SECONDARY" in text
+    assert r"reports: [red]\u009b\u202e\rfull." in text
+    assert text.replace("\n", "").isprintable()
+
+
+def test_errors_when_a_file_name_has_control_characters_then_show_them_escaped(capsys):
+    assert main(["--action", "verify", "a\x1b]0;b\x07"]) == 1
+    with pytest.raises(SystemExit):
+        main(["--action", "verify", "a", "b\x1b"])
+
+    said = capsys.readouterr().err
+    assert r"a\u001b]0;b\u0007 is not a file" in said and r"arguments: b\u001b" in said
