@@ -18,6 +18,9 @@ from raft.libc import DONT_WAIT, IS_LINUX, Space, send_now
 from raft.tls import TlsSocket
 
 ACCEPT_LOOK_S = 0.5
+# Connections that wait to be accepted. Python's default of 128 refuses a burst, such as the workers of
+# a reloaded web server. The kernel lowers it to net.core.somaxconn.
+LISTEN_BACKLOG = 1024
 # What the kernel tells of a connection: tcp_info in tcp(7), tcp_connection_info in netinet/tcp.h of
 # macOS. The first byte is the state.
 TCP_INFO, ESTABLISHED = (socket.TCP_INFO, 1) if IS_LINUX else (0x106, 4)
@@ -92,7 +95,7 @@ def listen(host: str, port: int) -> socket.socket:
     """A socket that listens on the address. Raises AddressError."""
     sock = bind(host, port)
     try:
-        sock.listen()
+        sock.listen(LISTEN_BACKLOG)
     except OSError as error:  # two sockets can bind the same port, but only one can listen
         sock.close()
         raise _address_error(host, port, error) from error

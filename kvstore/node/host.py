@@ -18,6 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
+from kvstore.node.task_limit import TaskLimit, reserve
 from kvstore.settings.config import LOG_BYTES_MIN, MEMORY_DIR, Settings
 from kvstore.settings.open_files import clients_allowed, files_max
 from kvstore.state.memory import memory_of_host, memory_warnings
@@ -175,7 +176,17 @@ def fit_to_host(settings: Settings) -> Settings:
     """The settings, with limits lowered to what this host allows. Raises OSError."""
     for warning in memory_warnings(settings.memory_bytes_max, memory_of_host()):
         log.warning("%s", warning)
-    return _fit_backups(_fit_disk(_fit_open_files(settings)))
+    settings = _fit_backups(_fit_disk(_fit_open_files(settings)))
+    limit = TaskLimit().lowest()
+    if limit is not None and limit - reserve(limit) < settings.max_clients:
+        log.warning(
+            "fewer than %d clients can connect, though --max-clients is %d: each takes a thread, and "
+            "the task limit is %d (--pids-limit of a container, TasksMax of systemd, ulimit -u)",
+            limit - reserve(limit),
+            settings.max_clients,
+            limit,
+        )
+    return settings
 
 
 def _fit_backups(settings: Settings) -> Settings:

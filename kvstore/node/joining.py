@@ -47,6 +47,7 @@ from raft.frames import FrameError
 from raft.json_input import parse_json
 from raft.membership import Identity, Member, new_id
 from raft.questions import FirstProgramError, ask
+from raft.sockets import LISTEN_BACKLOG
 from raft.trust import StrangerError, Trust
 
 log = logging.getLogger(__name__)
@@ -250,7 +251,7 @@ class Lobby:
     def open(self, *listening: socket.socket) -> None:
         """Begin to answer on these sockets, which are bound."""
         for sock in listening:
-            sock.listen()
+            sock.listen(LISTEN_BACKLOG)
         self._thread = threading.Thread(
             target=self._run, args=listening, name="answer-waiting", daemon=True
         )

@@ -6,14 +6,14 @@ reads for all connections whose threads sleep. The writes that it finds are prop
 reads share one round: a ``Batch``. The loop also sends the replies (docs/adr/0018).
 
 The own thread does what may take long: a request that arrives in pieces, a command that is not
-short, a time without a primary. Then it sleeps again. The states say who has the client's requests:
+short, a long reply, a time without a primary. Then it sleeps again. The states say who has the client's requests:
 
 | state | the requests are with | who reads | when the own thread wakes |
 |---|---|---|---|
 | IDLE | nobody: there are none | raft-loop | when something comes that no batch can take |
 | BATCHED | a batch | raft-loop | as above, but after the batch: FOLLOWED |
-| FOLLOWED | a batch, and more are behind them | nobody, or the thread that sends | when the batch has answered |
-| RETURNED | nobody: their batch has failed | nobody | now, to take them back |
+| FOLLOWED | a batch, and more are behind them | nobody | when the batch has answered |
+| RETURNED | nobody: their batch has failed, or left replies unsent | nobody | now, to finish them |
 | LISTENING | nobody: there are none | raft-loop | when anything comes |
 | AWAKE | the own thread | the own thread | |
 
@@ -128,7 +128,9 @@ class Connection:
         # Guards ``state`` while several threads may change it: as long as a batch has requests.
         self._lock = threading.Lock()
         self.state = State.AWAKE
+        # What a batch has left to the own thread, in the state RETURNED.
         self._returned: Sequence[Argv] = ()
+        self._unsent: Iterator[Encoded] | None = None
         # The own thread sleeps on this lock. Whoever wakes it releases the lock.
         self._asleep = threading.Lock()
         self._asleep.acquire()
@@ -203,8 +205,23 @@ class Connection:
             self.items[:0] = map(list, self._returned)
             self._returned = ()
             self.state = State.AWAKE
+            self._send_unsent()
         if self._failure is not None:
             raise self._failure
+
+    def _send_unsent(self) -> None:
+        """Send the replies that the batch has left to this thread, if any."""
+        replies, self._unsent = self._unsent, None
+        if replies is None:
+            return
+        try:
+            for group in grouped(replies):
+                self._send(group)
+        except OSError:
+            self._was_reset = True
+            self._cut_off()  # it stood still for STALL_S
+        finally:
+            self._end_replies()
 
     def _await_pushes(self) -> None:
         """Others may have something for this client: let its own thread settle that. Any thread."""
@@ -247,15 +264,8 @@ class Connection:
             self.client.outbox.send(replies, self._replies_to.receive_now)
 
     def _may_read_ahead(self) -> bool:
-        """Whether the thread that sends may read too. Then nobody else does: see FOLLOWED."""
-        if self.client.user is None:
-            return False
-        if self.state is State.BATCHED:
-            self._loop.unregister(self.fd)
-            with self._lock:
-                if self.state is State.BATCHED:
-                    self.state = State.FOLLOWED
-        return True
+        """Whether requests may be buffered while replies are sent."""
+        return self.client.user is not None
 
     def _cut_off(self) -> None:
         cut(self._sock)
@@ -368,8 +378,16 @@ class Connection:
 
     def take_back(self, run: Sequence[Argv]) -> None:
         """The batch has failed, and nothing of ``run`` was proposed: the own thread answers it."""
+        self._returned = run
+        self._return()
+
+    def _reply_slowly(self, replies: Iterator[Encoded]) -> None:
+        """Leave these replies to the connection's own thread, which goes on in ``_send_unsent``."""
+        self._unsent = replies
+        self._return()
+
+    def _return(self) -> None:
         with self._lock:
-            self._returned = run
             self.state = State.RETURNED
             self._asleep.release()
 
@@ -377,7 +395,7 @@ class Connection:
         """Send the replies. What has no result is yet to be done.
 
         A client that does not read can't hold this thread: what it does not take at once, and all
-        that takes long, is left to a thread ``client-slow``.
+        that takes long, is left to the connection's own thread.
         """
         client = self.client
         data = b""
@@ -423,13 +441,17 @@ class Connection:
         else:
             self._end_batch()
 
-    def _end_batch(self) -> None:
-        """All replies are sent."""
+    def _end_replies(self) -> None:
+        """Record that all replies of a batch are sent."""
         if self.client.cache is not None:
             self._service.feeds.tracking.end_reply(self.client.cache)
         if self._delivery is not None:
             self.client.unread.sent(self._delivery)
             self._delivery = None
+
+    def _end_batch(self) -> None:
+        """All replies are sent."""
+        self._end_replies()
         with self._lock:
             if self.state is _BATCHED:
                 self.state = _IDLE
@@ -437,28 +459,6 @@ class Connection:
                 assert self.state is State.FOLLOWED
                 self.state = State.AWAKE
                 self._asleep.release()
-
-    def _reply_slowly(self, replies: Iterator[Encoded]) -> None:
-        thread = threading.Thread(
-            target=self._run_slow, args=(replies,), name="client-slow", daemon=True
-        )
-        try:
-            thread.start()
-        except RuntimeError:  # no thread is left
-            self._cut_off()
-            self._end_batch()
-
-    # ---- Thread client-slow ----
-
-    def _run_slow(self, replies: Iterator[Encoded]) -> None:
-        try:
-            for group in grouped(replies):
-                self._send(group)
-        except OSError:
-            self._was_reset = True
-            self._cut_off()  # it stood still for STALL_S
-        finally:
-            self._end_batch()
 
 
 def _set_stall(sock: socket.socket, option: int, seconds: int) -> None:

@@ -47,7 +47,7 @@ PAGE: Final = Path(__file__).with_name("page.html")
 class HttpPort(Port):
     """Answers after ``start``."""
 
-    request_queue_size = 64
+    task_reserve_share = 0.5  # so health checks are answered when no thread is left for clients
 
     def __init__(self, settings: Settings, certificates: Certificates | None) -> None:
         assert settings.http_port is not None
@@ -66,8 +66,9 @@ class HttpPort(Port):
     def add_client(self, client: Client, place: Place) -> bool:
         """Count a connection as one of the node's clients until it ends. False: there are too many."""
         service = client.service
+        has_thread = self._task_limit.allows_thread()
         with self._change:
-            if len(service.clients) >= service.settings.max_clients:
+            if len(service.clients) >= service.settings.max_clients or not has_thread:
                 return False
             service.clients[client.id] = client
             self._clients.add(place)

@@ -49,8 +49,6 @@ def _refuse_plain(sock: socket.socket, peer_port: int) -> None:
 class TCPServer(Port):
     """Accepts clients, once ``serve`` is called."""
 
-    request_queue_size = 1024
-
     def __init__(self, host: str, port: int) -> None:
         super().__init__(host, port)
         # Set by ``serve``. The first one is needed as soon as the node runs: see ``close_clients``.

@@ -1,7 +1,8 @@
 """How many connections a port has, and which one yields.
 
 If all are taken, the connection goes that has been there longest without a login. So a port never uses
-more files and threads than it has places, and a crowd of strangers keeps no user out.
+more files and threads than it has places, and a crowd of strangers keeps no user out. The same happens
+when the system's task limit is near (``kvstore/node/task_limit.py``).
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ import threading
 import time
 from typing import Final
 
+from kvstore.node.task_limit import TaskLimit
 from kvstore.service.clients import Client
 from kvstore.settings.open_files import is_one_of_the_last
-from raft.sockets import bind, cut
+from raft.sockets import LISTEN_BACKLOG, bind, cut
 from raft.tls import TlsSocket
 
 log = logging.getLogger(__name__)
@@ -65,6 +67,8 @@ class Port(socketserver.ThreadingTCPServer):
     """Bound from its creation on, so that a port in use is known at once. It accepts when told to."""
 
     daemon_threads = True
+    request_queue_size = LISTEN_BACKLOG
+    task_reserve_share = 1.0  # how much of the reserve of threads its connections leave free
 
     def __init__(self, host: str, port: int) -> None:
         """Bind the address. Raises AddressError."""
@@ -72,7 +76,8 @@ class Port(socketserver.ThreadingTCPServer):
         super().__init__((host, port), socketserver.BaseRequestHandler, bind_and_activate=False)
         self.socket.close()  # it can only be of IPv4
         self.socket = bound
-        self._complained_s = -math.inf  # when the log last told of a lack of files
+        self._task_limit = TaskLimit()
+        self._warned_s = -math.inf  # when the log last told of a lack of files or threads
         # Guards the following fields, and is notified when a place is free again.
         self._change = threading.Condition()
         self._taken: dict[object, Place] = {}  # by the sockets that were accepted
@@ -114,8 +119,8 @@ class Port(socketserver.ThreadingTCPServer):
 
     def _complain(self, text: str, *values: object) -> None:
         """Log it, but not for each client of a crowd."""
-        if time.monotonic() > self._complained_s + COMPLAINT_PAUSE_S:
-            self._complained_s = time.monotonic()
+        if time.monotonic() > self._warned_s + COMPLAINT_PAUSE_S:
+            self._warned_s = time.monotonic()
             log.warning(text, *values)
 
     def process_request(self, request: object, client_address: object) -> None:
@@ -125,23 +130,30 @@ class Port(socketserver.ThreadingTCPServer):
             self._complain("connection refused: the last open files are for the log (ulimit -n)")
             self.refuse(request, "max number of clients reached")
             return
-        if not self._take_place(request):
+        has_thread = self._task_limit.allows_thread(self.task_reserve_share)
+        if not self._take_place(request, has_thread=has_thread):
+            if not has_thread:
+                self._complain(
+                    "connection refused: the last threads are reserved for the node. Raise the task "
+                    "limit (--pids-limit of a container, TasksMax of systemd, ulimit -u)"
+                )
             self.refuse(request, "max number of clients reached")
             return
         try:
             super().process_request(request, client_address)
         except RuntimeError as error:
-            log.warning("connection refused client=%s: %s", client_address, error)
+            self._complain("connection refused client=%s: %s", client_address, error)
             self.refuse(request, "the server has no thread left for another client")
 
     def refuse(self, request: socket.socket, why: str) -> None:
         """End a connection that there is no room for; ``why`` is for its client."""
         self.shutdown_request(request)
 
-    def _take_place(self, sock: socket.socket) -> bool:
+    def _take_place(self, sock: socket.socket, *, has_thread: bool) -> bool:
         """Whether there is one: users may have all of them. May wait for LEAVE_S."""
         with self._change:
-            if len(self._taken) >= self.places_max and not self._make_room():
+            is_full = len(self._taken) >= self.places_max or not has_thread
+            if is_full and not self._make_room():
                 return False
             self._taken[sock] = self._strangers[sock] = Place(sock)
             return True

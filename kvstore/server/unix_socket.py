@@ -17,7 +17,7 @@ from pathlib import Path
 
 from kvstore.server.places import Port
 from kvstore.settings.config import SOCKET_MODE
-from raft.sockets import AddressError
+from raft.sockets import LISTEN_BACKLOG, AddressError
 
 
 class SocketTakenError(AddressError):
@@ -73,7 +73,7 @@ def listen_at(path: Path) -> socket.socket:
         _remove_old(path)
         sock.bind(str(path))
         path.chmod(SOCKET_MODE)
-        sock.listen()
+        sock.listen(LISTEN_BACKLOG)
     except BlockingIOError as error:
         sock.close()
         raise SocketTakenError(f"can't listen on {path}: its directory is locked") from error

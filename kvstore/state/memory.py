@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore import cgroups
 from raft.log import WINDOW_BYTES_MAX
 
 # Python, the program, and some tens of connections: measured with 3.11 to 3.13.
@@ -94,36 +95,15 @@ def physical_bytes() -> int:
 
 
 def memory_of_host(
-    own_groups: Path = Path("/proc/self/cgroup"), groups: Path = Path("/sys/fs/cgroup")
+    own_groups: Path = cgroups.MEMBERSHIP, groups: Path = cgroups.MOUNT_POINT
 ) -> int:
     """How much memory this process may take: the host's, or less in a container or a service."""
-    sizes = [physical_bytes()]
-    for path in _limit_files(own_groups, groups):
-        try:
-            sizes.append(int(path.read_text(encoding="ascii")))
-        except (OSError, ValueError):  # no such group is seen from here, or it says "max"
-            continue
-    return min(sizes)
-
-
-def _limit_files(own_groups: Path, groups: Path) -> Iterator[Path]:
-    """Where the limits of this process and of the groups around it may stand."""
-    try:
-        lines = own_groups.read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return
-    for line in lines:
-        _, controllers, name = line.split(":", 2)
-        if controllers == "":  # version 2
-            root, file = groups, "memory.max"
-        elif "memory" in controllers.split(","):
-            root, file = groups / "memory", "memory.limit_in_bytes"
-        else:
-            continue
-        group = Path(name.strip("/"))
-        # Inside a container the group's name may be that of the host: then only the root is there.
-        for folder in (group, *group.parents):
-            yield root / folder / file
+    limits = (
+        cgroups.read_number(directory / name)
+        for directory in cgroups.directories("memory", own_groups, groups)
+        for name in ("memory.max", "memory.limit_in_bytes")  # cgroup v2, v1
+    )
+    return min([physical_bytes(), *(limit for limit in limits if limit is not None)])
 
 
 def return_freed_memory() -> None:

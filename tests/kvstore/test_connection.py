@@ -258,7 +258,7 @@ def test_large_json_for_a_line_then_no_thread_that_others_need_takes_it_apart(
             client.sendall(b"GET %b\n" % key)
             assert b'"status":"OK"' in replies.readline().replace(b" ", b"")
 
-    assert threads == {10: "raft-loop", 1_000_000: "client-slow"}
+    assert threads == {10: "raft-loop", 1_000_000: "client-1"}
 
 
 def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_in_pieces(
@@ -277,7 +277,8 @@ def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_i
         connection.state = State.BATCHED
         pending = node.propose([encode_payload(1, argv) for argv in run])
         connection.reply(run, results_of(pending, len(run)))
-        eventually(lambda: connection.state is State.IDLE, "all is sent")
+        assert connection.state is State.RETURNED
+        connection._send_unsent()  # as its own thread does
 
     for sizes in (by_its_thread, recorder.sizes):
         assert sum(sizes) > 20 * REPLIES_BYTES_MAX
@@ -359,26 +360,17 @@ def test_connection_when_it_has_ended_then_its_memory_goes_with_it(
 
 
 @pytest.mark.slow
-def test_reply_when_it_needs_a_thread_and_there_is_none_then_its_connection_alone_ends(
+def test_long_reply_when_no_thread_can_be_started_then_it_is_sent_whole(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A thread of the node sends the reply. If an error reached it, the process would end."""
+    """Under a task limit, each connection has only the thread that it got when it was accepted."""
     node.may_go_on.set()
-    start = threading.Thread.start
-
-    def start_unless_slow(thread: threading.Thread) -> None:
-        if thread.name == "client-slow":
-            raise RuntimeError("can't start new thread")
-        start(thread)
-
-    monkeypatch.setattr(threading.Thread, "start", start_unless_slow)
-    server.service.store.apply(1, encode_payload(1, [b"SET", b"large", b"x" * (32 << 20)]))
-    with connect(server) as greedy, connect(server) as other:
+    server.service.store.apply(1, encode_payload(1, [b"SET", b"large", b"x" * (8 << 20)]))
+    with connect(server) as greedy, connect(server) as other, greedy.makefile("rb") as replies:
+        eventually(lambda: len(server.service.clients) == 2, "both have their threads")
+        monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError))
         greedy.sendall(b"GET large\n")
-        received = 0
-        while data := greedy.recv(1 << 20):
-            received += len(data)
-        assert received < 32 << 20
+        assert replies.readline().count(b"x") == 8 << 20
         other.sendall(b"GET a\n")
         assert b"NOT_FOUND" in other.recv(1000)
 

@@ -399,7 +399,7 @@ def test_read_before_a_write_that_is_applied_but_unknown_then_it_does_not_see_th
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("who_sends", ["client-N", "client-slow", "outbox"])
+@pytest.mark.parametrize("who_sends", ["client-N", "after a batch", "outbox"])
 def test_pipeline_when_all_is_sent_before_a_reply_is_read_then_it_goes_through(
     server: TCPServer, node: PromptNode, who_sends: str
 ) -> None:
@@ -414,7 +414,7 @@ def test_pipeline_when_all_is_sent_before_a_reply_is_read_then_it_goes_through(
             received = b""
             while not received.endswith(b"subscribe\r\n$1\r\nc\r\n:1\r\n"):
                 received += client.recv(1000)
-        count = 200 if who_sends == "client-slow" else 0  # few bytes ask for many
+        count = 200 if who_sends == "after a batch" else 0  # few bytes ask for many
         client.sendall(requests("GET a")[0] * count)
         client.sendall(encode_request([b"GET", key]) * 500 + requests("ECHO end")[0])
 

@@ -1,0 +1,40 @@
+"""The control groups of this process, through which containers and systemd limit it on Linux."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+MEMBERSHIP: Final = Path("/proc/self/cgroup")
+MOUNT_POINT: Final = Path("/sys/fs/cgroup")
+
+
+def directories(controller: str, membership: Path, mount_point: Path) -> Iterator[Path]:
+    """The directories of this process's cgroup and its ancestors, for cgroup v1 and v2.
+
+    Some may not exist: a container can see the host's name for its cgroup, which is mounted as the root.
+    """
+    try:
+        lines = membership.read_text(encoding="utf-8").splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, name = line.split(":", 2)
+        if controllers == "":  # v2
+            root = mount_point
+        elif controller in controllers.split(","):
+            root = mount_point / controller
+        else:
+            continue
+        group = Path(name.strip("/"))
+        for folder in (group, *group.parents):
+            yield root / folder
+
+
+def read_number(path: Path) -> int | None:
+    """The number in a cgroup file; None if the file says ``max`` or can't be read."""
+    try:
+        return int(path.read_bytes())
+    except (OSError, ValueError):
+        return None

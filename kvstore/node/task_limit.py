@@ -1,0 +1,72 @@
+"""The limit on threads and processes that a container, systemd or ``ulimit -u`` sets.
+
+Each connection takes a thread. Clients may not take the last ones, which the node needs for health
+checks, peers, saves and scripts. The count is read for each new connection, because other processes
+can share the limit.
+
+Used by the threads that accept connections.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import resource
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Final
+
+from kvstore import cgroups
+
+RESERVE_MAX: Final = 128
+RESERVE_SHARE: Final = 1 / 4  # of a small limit
+REFRESH_S: Final = 1.0  # a limit can change while the node runs
+
+
+def reserve(limit: int) -> int:
+    """How many tasks of this limit are kept from clients."""
+    return min(RESERVE_MAX, int(limit * RESERVE_SHARE))
+
+
+class TaskLimit:
+    """The task limits of this process: ``pids.max`` of its cgroups, and RLIMIT_NPROC."""
+
+    def __init__(
+        self, membership: Path = cgroups.MEMBERSHIP, mount_point: Path = cgroups.MOUNT_POINT
+    ) -> None:
+        self._membership, self._mount_point = membership, mount_point
+        # Each limit, with the file that counts against it. None stands for this process's own threads.
+        self._limits: list[tuple[int, Path | None]] = []
+        self._read_s = -math.inf
+
+    def lowest(self) -> int | None:
+        """The lowest limit; None if there is none."""
+        return min((limit for limit, _ in self._current_limits()), default=None)
+
+    def allows_thread(self, reserve_share: float = 1.0) -> bool:
+        """Whether one more thread leaves this share of the reserve free."""
+        for limit, counter in self._current_limits():
+            used = threading.active_count() if counter is None else cgroups.read_number(counter)
+            if used is not None and limit - used <= reserve(limit) * reserve_share:
+                return False
+        return True
+
+    def _current_limits(self) -> list[tuple[int, Path | None]]:
+        if time.monotonic() >= self._read_s + REFRESH_S:
+            self._limits = self._read_limits()
+            self._read_s = time.monotonic()
+        return self._limits
+
+    def _read_limits(self) -> list[tuple[int, Path | None]]:
+        limits: list[tuple[int, Path | None]] = [
+            (limit, directory / "pids.current")
+            for directory in cgroups.directories("pids", self._membership, self._mount_point)
+            if (limit := cgroups.read_number(directory / "pids.max")) is not None
+        ]
+        # It counts all threads of the user, which Linux does not report. Root is exempt.
+        per_user, _ = resource.getrlimit(resource.RLIMIT_NPROC)
+        if sys.platform == "linux" and per_user != resource.RLIM_INFINITY and os.getuid() != 0:
+            limits.append((per_user, None))
+        return limits
