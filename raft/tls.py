@@ -13,6 +13,7 @@ sends it again with the rest, and it is dropped.
 from __future__ import annotations
 
 import errno
+import re
 import socket
 import ssl
 import threading
@@ -75,6 +76,10 @@ class TlsSocket(socket.socket):
                 raise ConnectionResetError("the connection was closed in the TLS handshake")
             self._incoming.write(data)
         self.settimeout(before_s)
+        # A resumed session skips the check of the certificate, and yields a ticket for the next one.
+        shown = self._engine.getpeercert() if self._engine.session_reused else None
+        if shown and _end_s(shown) < time.time():
+            raise ssl.SSLCertVerificationError("the certificate of a resumed session has expired")
 
     @property
     def has_certificate(self) -> bool:
@@ -202,11 +207,13 @@ class TlsFiles:
     authority: Path | None = None
 
 
-_KINDS: Final = (
-    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_NONE),
-    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL),
-    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED),
-    (ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED),
+_Kind = tuple[int, ssl.VerifyMode, bool]  # of a context: protocol, mode, whether it issues tickets
+_KINDS: Final[tuple[_Kind, ...]] = (
+    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_NONE, True),
+    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL, True),
+    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, True),
+    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False),
+    (ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED, False),
 )
 
 
@@ -226,17 +233,24 @@ class Certificates:
         self._files = files
         self._hint = hint
         self._contents: object = None
-        self._contexts: dict[tuple[int, ssl.VerifyMode], ssl.SSLContext] = {}
+        self._contexts: dict[_Kind, ssl.SSLContext] = {}
         self._authorities: list[dict[str, Any]] = []
         self._refresh()
 
-    def for_callers(self, mode: ssl.VerifyMode = ssl.CERT_REQUIRED) -> ssl.SSLContext:
-        """To accept connections. ``mode``: whether callers have to show a certificate, as nodes do."""
-        return self._context(ssl.PROTOCOL_TLS_SERVER, mode)
+    def for_callers(self, mode: ssl.VerifyMode | None = None) -> ssl.SSLContext:
+        """To accept connections: of clients, with ``mode`` for their certificates, or else of nodes.
+
+        Clients get session tickets. Each context has its own keys for these, so a session can be resumed
+        only with the same ``mode``, and only until a file changes. Nodes have to show a certificate, and
+        get no tickets: a node never reads from a connection that it has dialled.
+        """
+        if mode is None:
+            return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))
+        return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
 
     def for_peers(self) -> ssl.SSLContext:
         """To dial other nodes."""
-        return self._context(ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED)
+        return self._context((ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED, False))
 
     def trouble(self, now_s: float) -> str:
         """Why new files are not used, or why other nodes refuse this node's certificate or soon will.
@@ -306,10 +320,10 @@ class Certificates:
                     "from it"
                 )
 
-    def _context(self, protocol: int, mode: ssl.VerifyMode) -> ssl.SSLContext:
+    def _context(self, kind: _Kind) -> ssl.SSLContext:
         with suppress(CertificateError):  # ``trouble`` tells of it
             self._refresh()
-        return self._contexts[protocol, mode]
+        return self._contexts[kind]
 
     def _refresh(self) -> None:
         """Read the files if they have changed. Raises CertificateError."""
@@ -324,7 +338,7 @@ class Certificates:
         except OSError as error:
             raise CertificateError(f"a file for TLS can't be read: {error}") from error
 
-    def _read(self, protocol: int, mode: ssl.VerifyMode) -> ssl.SSLContext:
+    def _read(self, protocol: int, mode: ssl.VerifyMode, issues_tickets: bool) -> ssl.SSLContext:
         files = self._files
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -332,18 +346,10 @@ class Certificates:
         context.check_hostname = False  # nodes move, and prove by the cluster's secret who they are
         context.verify_mode = mode
         if protocol == ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0  # a peer never reads what it dials for
-        try:
-            context.load_cert_chain(files.certificate, files.key)
-        except ssl.SSLError as error:
-            text = f"{files.certificate} and {files.key} are not a certificate and its private key"
-            raise CertificateError(f"{text} ({error.reason or 'no PEM'})") from error
+            context.num_tickets = int(issues_tickets)
+        load_certificate(context, files.certificate, files.key)
         if files.authority is not None:
-            try:
-                context.load_verify_locations(files.authority)
-            except ssl.SSLError as error:
-                text = f"{files.authority} holds no certificate ({error.reason or 'no PEM'})"
-                raise CertificateError(text) from error
+            load_authority(context, files.authority)
         return context
 
     def _read_authorities(self) -> list[dict[str, Any]]:
@@ -352,6 +358,60 @@ class Certificates:
         for path in filter(None, (self._files.certificate, self._files.authority)):
             context.load_verify_locations(path)
         return context.get_ca_certs()
+
+
+def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | None) -> None:
+    """Give a context its certificate and key. Never asks for a passphrase on the terminal.
+
+    Without ``key`` the certificate's file has it. Raises CertificateError, which names the file and the cause.
+    """
+    key = key or certificate
+
+    def refuse_passphrase() -> bytes:
+        raise CertificateError(
+            f"{key} is encrypted with a passphrase, which is not supported. Use a copy without it: "
+            f"openssl pkey -in {key} -out NEW-FILE"
+        )
+
+    try:
+        context.load_cert_chain(certificate, key, refuse_passphrase)
+    except OSError as error:  # ssl.SSLError is one. Neither says which file it is about.
+        cause = _lack(certificate, "CERTIFICATE") or _lack(key, "PRIVATE KEY") or _reason(error)
+        text = f"{certificate} and {key} are not a certificate and its private key: {cause}"
+        raise CertificateError(text) from error
+
+
+def load_authority(context: ssl.SSLContext, path: Path) -> None:
+    """Let a context trust the CA certificates in a file. Raises CertificateError."""
+    try:
+        context.load_verify_locations(path)
+    except OSError as error:
+        damaged = f"{path} holds no certificate that can be used: {_reason(error)}"
+        raise CertificateError(_lack(path, "CERTIFICATE") or damaged) from error
+
+
+def _lack(path: Path, label: str) -> str:
+    """Why a file has no PEM block with this label; "" if it has one."""
+    try:
+        content = _content(Path(path))
+    except OSError as error:
+        return f"{path} can't be read ({error.strerror})"
+    if re.search(rf"-----BEGIN [A-Z ]*{label}-----".encode(), content):
+        return ""
+    hint = ""
+    if not content.strip():
+        hint = ": it is empty"
+    elif b"-----BEGIN " not in content:
+        hint = ": it is not in PEM format. Convert DER or PKCS#12 with openssl"
+    return f"{path} holds no {label.lower()}{hint}"
+
+
+def _reason(error: OSError) -> str:
+    """What OpenSSL has against files that have the right PEM blocks."""
+    reason = getattr(error, "reason", None) or ""
+    if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+        return "the key belongs to another certificate"
+    return reason.lower().replace("_", " ") or "a PEM block is damaged or cut off"
 
 
 def _end_s(certificate: Mapping[str, Any]) -> float:

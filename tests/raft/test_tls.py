@@ -10,12 +10,14 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives import serialization
 
 from raft.sockets import Receiver, has_ended, send_without_waiting
 from raft.tls import CertificateError, Certificates, TlsFiles, TlsSocket
@@ -220,3 +222,111 @@ def test_certificate_when_nodes_will_refuse_it_then_says_so_before(
     found = certificates.trouble(time.time())
 
     assert re.search(trouble, found) if trouble else not found
+
+
+def _key_as(
+    path: Path, encoding: serialization.Encoding, passphrase: bytes = b"", *, pkcs8: bool = True
+) -> bytes:
+    forms = serialization.PrivateFormat
+    return serialization.load_pem_private_key(path.read_bytes(), None).private_bytes(
+        encoding,
+        forms.PKCS8 if pkcs8 else forms.TraditionalOpenSSL,
+        serialization.BestAvailableEncryption(passphrase)
+        if passphrase
+        else serialization.NoEncryption(),
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "mistake", "cause"),
+    [
+        ("key", "encrypted", "is encrypted with a passphrase"),
+        ("key", "encrypted, old format", "is encrypted with a passphrase"),
+        ("key", "DER", "holds no private key: it is not in PEM format"),
+        ("key", "empty", "holds no private key: it is empty"),
+        ("key", "a certificate", "holds no private key"),
+        ("key", "another key", "the key belongs to another certificate"),
+        ("key", "cut off", "damaged or cut off"),
+        ("certificate", "another key", "holds no certificate"),
+        ("authority", "empty", "holds no certificate: it is empty"),
+        ("authority", "cut off", "holds no certificate that can be used"),
+    ],
+)
+def test_file_when_it_is_unusable_then_the_message_names_it_and_the_cause(
+    files: TlsFiles, tmp_path: Path, name: str, mistake: str, cause: str
+) -> None:
+    """At the start, and when the file changes under a running node."""
+    own = make_certificates(tmp_path)
+    running, path, pem = Certificates(own), getattr(own, name), serialization.Encoding.PEM
+    contents: dict[str, Callable[[], bytes]] = {
+        "encrypted": lambda: _key_as(path, pem, b"secret"),
+        "encrypted, old format": lambda: _key_as(path, pem, b"secret", pkcs8=False),
+        "DER": lambda: _key_as(path, serialization.Encoding.DER),
+        "empty": bytes,
+        "a certificate": own.certificate.read_bytes,
+        "another key": files.key.read_bytes,
+        "cut off": lambda: path.read_bytes()[:100],
+    }
+    path.write_bytes(contents[mistake]())
+
+    with pytest.raises(CertificateError, match=f"{re.escape(str(path))}.*{cause}") as failure:
+        Certificates(own)
+    assert running.trouble(time.time()) == f"the old certificate is still in use: {failure.value}"
+
+
+def _connect(
+    context: ssl.SSLContext, caller: ssl.SSLContext, session: ssl.SSLSession | None = None
+) -> tuple[ssl.SSLSession | None, bool, bool]:
+    """The caller's session, whether it was resumed, and whether the server has seen a certificate."""
+    ours, theirs = socket.socketpair()
+    theirs.settimeout(TIMEOUT_S)
+    with ThreadPoolExecutor(1) as pool, theirs:
+
+        def call() -> tuple[ssl.SSLSession | None, bool]:
+            with caller.wrap_socket(theirs, session=session) as sock:
+                sock.recv(1)  # tickets come before it
+                return sock.session, bool(sock.session_reused)
+
+        called = pool.submit(call)
+        with closing(TlsSocket(ours, context)) as server:
+            server.shake_hands(TIMEOUT_S)
+            server.sendall(b"x")
+            return *called.result(), server.has_certificate
+
+
+def test_session_when_a_client_resumes_it_then_its_certificate_still_counts_until_it_expires(
+    files: TlsFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificates = Certificates(files)
+    context, caller = certificates.for_callers(ssl.CERT_REQUIRED), certificates.for_peers()
+    session, *_ = _connect(context, caller)
+
+    session, is_resumed, has_certificate = _connect(context, caller, session)
+
+    assert is_resumed
+    assert has_certificate
+    monkeypatch.setattr("raft.tls._end_s", lambda _: 0.0)
+    with pytest.raises(ssl.SSLError, match="has expired"):
+        _connect(context, caller, session)
+
+
+def test_session_when_it_began_without_a_certificate_then_it_is_not_resumed_where_one_is_needed(
+    files: TlsFiles,
+) -> None:
+    certificates = Certificates(files)
+    caller = ssl.create_default_context(cafile=files.authority)
+    caller.check_hostname = False
+    optional = certificates.for_callers(ssl.CERT_OPTIONAL)
+    session, *_ = _connect(optional, caller)
+
+    assert _connect(optional, caller, session)[1:] == (True, False)
+    with pytest.raises(ssl.SSLError, match="CERTIFICATE"):
+        _connect(certificates.for_callers(ssl.CERT_REQUIRED), caller, session)
+
+
+def test_node_when_it_dials_another_then_it_gets_no_ticket(files: TlsFiles) -> None:
+    certificates = Certificates(files)
+
+    session, *_ = _connect(certificates.for_callers(), certificates.for_peers())
+
+    assert session is None or not session.has_ticket
