@@ -7,15 +7,18 @@ Rule 1: each source counts on from its last moment if its clock has not passed t
 Rule 2: moments of different sources end with different digits. So no source has to ask the others, and it
 does no harm if the clock of the next primary is slightly behind. Three digits are for scripts, by the term of
 the primary that runs them, and the others for the nodes, and for the scripts that a secondary runs.
+Rule 3: if there are more members than digits for them, several share a digit, and take turns in the tens.
 
 Pure. The sources are ``kvstore/scripts/runner.py`` and ``kvstore/service/node_time.py``.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 _SCRIPT_DIGITS: Final = 3
+_NODE_DIGITS: Final = 10 - _SCRIPT_DIGITS
 # In the place of a digit: these scripts run on a secondary, and get the moments of that node.
 ASK_FOR_TIME: Final = -1
 # If Unix time was set back by more than this, the moments follow it, as in Redis. They would stand still for
@@ -28,9 +31,14 @@ def digit_of_term(term: int) -> int:
     return term % _SCRIPT_DIGITS
 
 
-def digit_of_node(place: int) -> int:
-    """The last digit of what a node says, by its place among the members."""
-    return _SCRIPT_DIGITS + place % (10 - _SCRIPT_DIGITS)
+def slot_of_node(position: int, members_count: int) -> tuple[int, int]:
+    """The remainder and the modulus of a node's moments, by its position among the members.
+
+    With up to seven members these are a last digit and 10, as in older versions.
+    """
+    group, digit = divmod(position, _NODE_DIGITS)
+    groups_count = max(1, math.ceil(members_count / _NODE_DIGITS))
+    return 10 * group + _SCRIPT_DIGITS + digit, 10 * groups_count
 
 
 class UniqueTimes:
@@ -38,10 +46,13 @@ class UniqueTimes:
 
     def __init__(self) -> None:
         self._last_us = 0
+        self._latest_clock_us = 0  # the moments may run ahead of it
 
-    def next(self, now_us: int, digit: int) -> int:
-        """The first moment from now on that is free and ends with this digit."""
-        if now_us <= self._last_us < now_us + SET_BACK_US:
-            now_us = self._last_us + 1
-        self._last_us = now_us + (digit - now_us) % 10
+    def next(self, now_us: int, remainder: int, modulus: int = 10) -> int:
+        """The first moment from now on that is free and leaves this remainder."""
+        if now_us <= self._latest_clock_us - SET_BACK_US:
+            self._last_us = self._latest_clock_us = 0
+        self._latest_clock_us = max(self._latest_clock_us, now_us)
+        free_us = max(now_us, self._last_us + 1)
+        self._last_us = free_us + (remainder - free_us) % modulus
         return self._last_us

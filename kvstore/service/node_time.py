@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import threading
+import time
+from typing import Final
 
-from kvstore.data.unique_times import UniqueTimes, digit_of_node
+from kvstore.data.unique_times import UniqueTimes, slot_of_node
 from raft.node import RaftNode
+
+AHEAD_US_MAX: Final = 10_000
 
 
 class NodeTime:
@@ -20,6 +24,12 @@ class NodeTime:
         """Unix time in microseconds. Any thread."""
         member_ids = sorted(each.member_id for each in self._node.membership.members)
         me = self._node.identity.member_id
-        digit = digit_of_node(member_ids.index(me) if me in member_ids else 0)
+        position = member_ids.index(me) if me in member_ids else 0
+        remainder, modulus = slot_of_node(position, len(member_ids))
         with self._lock:
-            return self._times.next(self._node.cluster_clock.unix_us(), digit)
+            now_us = self._node.cluster_clock.unix_us()
+            time_us = self._times.next(now_us, remainder, modulus)
+            # The more members, the fewer moments each has. Don't hand them out faster than they pass.
+            if time_us > now_us + AHEAD_US_MAX:
+                time.sleep(modulus / 1e6)
+            return time_us

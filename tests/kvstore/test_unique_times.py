@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvstore.data.unique_times import SET_BACK_US, UniqueTimes, digit_of_node, digit_of_term
+from kvstore.data.unique_times import SET_BACK_US, UniqueTimes, digit_of_term, slot_of_node
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of
@@ -25,11 +25,34 @@ def test_moments_when_the_clock_stands_still_then_differ_all_the_same() -> None:
 
 def test_moments_of_two_primaries_when_the_next_ones_clock_is_behind_then_differ() -> None:
     """Also if the lead is lost again at once. Nodes that answer TIME are sources too."""
-    digits = [*map(digit_of_term, (7, 8, 9)), *map(digit_of_node, range(7))]
+    digits = [*map(digit_of_term, (7, 8, 9)), *(slot_of_node(node, 7)[0] for node in range(7))]
 
     found = {UniqueTimes().next(NOW_US - delay_us, d) for d in digits for delay_us in (0, 10, 20)}
 
     assert len(found) == 3 * len(digits)
+
+
+@pytest.mark.parametrize("members_count", [1, 7, 8, 15, 300])
+def test_moments_of_any_number_of_members_when_clocks_agree_then_differ(members_count: int) -> None:
+    slots = [slot_of_node(node, members_count) for node in range(members_count)]
+    slots += [(digit_of_term(term), 10) for term in range(3)]
+    sources = [(UniqueTimes(), slot) for slot in slots]
+
+    found = {times.next(NOW_US, *slot) for times, slot in sources for _ in range(50)}
+
+    assert len(found) == 50 * len(sources)
+
+
+def test_moments_of_seven_members_when_some_run_0_6_then_keep_their_digits() -> None:
+    assert [slot_of_node(node, 7) for node in range(7)] == [(digit, 10) for digit in range(3, 10)]
+
+
+def test_moments_when_they_run_far_ahead_of_the_clock_then_do_not_repeat() -> None:
+    times = UniqueTimes()
+
+    found = [times.next(NOW_US, 3, SET_BACK_US // 10) for _ in range(30)]
+
+    assert all(before < after for before, after in pairwise(found))
 
 
 @pytest.mark.parametrize(
