@@ -18,6 +18,7 @@ from kvstore.protocol.request_checks import (
     check_ping,
     check_publish,
     check_session,
+    parse_waitaof,
 )
 
 _generic = partial(Command, "generic")
@@ -212,6 +213,10 @@ TABLE: Final = (
             "Waits until this many other voters have this connection's last write on disk. Returns "
             "how many do.",
             also="connection"),
+    _server("WAITAOF numlocal numreplicas timeout-ms", 4, "", NONE, "7.2.0",
+            "Waits until this node (numlocal 1) and this many other voters have synced this "
+            "connection's last write to disk. Returns both counts.",
+            also="connection blocking", check=parse_waitaof),
     Command("hyperloglog", "PFSELFTEST", 1, "admin", NONE, "2.8.9",
             "Checks that this node counts correctly in HyperLogLogs."),
 )

@@ -22,7 +22,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Pieces, reply_size_bytes
 from kvstore.sockets import send_part
@@ -38,6 +38,7 @@ IDLE_S: Final = 5.0
 LOOK_S: Final = 0.02  # how often a client that takes replies slowly is heard meanwhile
 ROOM_LOOK_S: Final = 1.0  # between two checks whether there is room for its requests again
 # If a client has this much to read and gets one more push, it is cut off. It is Redis' limit too.
+# CONFIG SET client-output-buffer-limit changes it for subscribers.
 PUSHES_WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
 
 
@@ -309,6 +310,14 @@ class TwoWaySocket:
             self.take()
 
 
+class BufferLimit(NamedTuple):
+    """How much may wait for a client that gets pushes; 0 bytes: no limit."""
+
+    hard_bytes: int
+    soft_bytes: int = 0  # may be exceeded for ``soft_s`` without a break
+    soft_s: int = 0
+
+
 class Outbox:
     """Everything that is sent to a client that gets pushes: those and its replies, one by one.
 
@@ -316,9 +325,18 @@ class Outbox:
     when nothing is left.
     """
 
-    def __init__(self, sock: socket.socket, replies: WaitingReplies) -> None:
+    def __init__(
+        self,
+        sock: socket.socket,
+        replies: WaitingReplies,
+        limit: Callable[[], BufferLimit | None] = lambda: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """``limit`` returns the client's present limit, or None for the default. It must not wait."""
         self._sock = sock
         self._replies = replies
+        self._limit = limit
+        self._clock = clock
         # Guards the fields below, and every use of the socket but for that by ``client-slow``.
         self._lock = threading.Lock()
         self._progress = threading.Condition(self._lock)
@@ -326,6 +344,7 @@ class Outbox:
         self._waiting: deque[Encoded] = deque()
         self._waiting_bytes = 0
         self._added_count = self._sent_count = 0  # what has waited, and waits no more
+        self._over_soft_limit_since_s: float | None = None
         self._is_closed = False
         # Called by ``client-slow`` when the client has taken all. It must not wait.
         self.on_empty: Callable[[], None] = lambda: None
@@ -333,10 +352,28 @@ class Outbox:
     def push(self, message: bytes) -> None:
         """Send a message that answers no request. Never waits, from any thread."""
         with self._lock:
-            if self._waiting_bytes > PUSHES_WAITING_BYTES_MAX and not self._is_closed:
-                log.warning("a subscriber that does not read is cut off: too many messages wait")
-                self._close_locked()
+            if self._waiting:
+                self._enforce_limit_locked()
             self._add_locked(message)
+
+    def enforce_limit(self) -> None:
+        """Cut the client off if too much waits, also when no further push comes. Never waits."""
+        if self._waiting:
+            with self._lock:
+                self._enforce_limit_locked()
+
+    def _enforce_limit_locked(self) -> None:
+        limit = self._limit() or BufferLimit(PUSHES_WAITING_BYTES_MAX)
+        is_over = 0 < limit.hard_bytes < self._waiting_bytes
+        if not 0 < limit.soft_bytes < self._waiting_bytes:
+            self._over_soft_limit_since_s = None
+        elif self._over_soft_limit_since_s is None:
+            self._over_soft_limit_since_s = self._clock()
+        else:
+            is_over |= self._clock() - self._over_soft_limit_since_s > limit.soft_s
+        if is_over and not self._is_closed:
+            log.warning("a subscriber that does not read is cut off: too many messages wait")
+            self._close_locked()
 
     def send(self, replies: Encoded, meanwhile: Callable[[], None] = lambda: None) -> None:
         """Send replies after everything that waits; returns when they are sent. Raises OSError.
@@ -420,5 +457,6 @@ class Outbox:
                 self._sent_count += len(waiting)
                 self._progress.notify_all()
                 if not self._waiting:
+                    self._over_soft_limit_since_s = None
                     break
         self.on_empty()

@@ -19,15 +19,16 @@ import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 from kvstore.feeds.output_buffers import TwoWaySocket
 from kvstore.feeds.stream_writer import StreamWriter
-from kvstore.feeds.whole_copies import CopyError, Pace, WholeCopies, WholeCopy
+from kvstore.feeds.whole_copies import CopyError, Pace, WholeCopies, WholeCopy, file_without_keys
 from kvstore.protocol.replies import Argv
 from kvstore.state.payload import PLAIN, Write
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamMark
 from kvstore.state.state_machine import StoreMachine
+from kvstore.state.store import LIBRARIES
 from kvstore.version import REPLICAS_LEVEL
 from raft.errors import RaftError
 from raft.node import RaftNode
@@ -54,17 +55,26 @@ _DIGITS_MAX: Final = 20  # of an offset
 
 # Makes the text about the stream, with the store's lock. None: nothing has to change.
 NewText = Callable[[ReplicaStream | None], bytes | None]
+# What an RDB file without keys holds: see REPLCONF rdb-filter-only.
+RdbFilter = Literal["functions", "nothing"]
 
 
 class Replica:
     """One that is attached to this node."""
 
     def __init__(
-        self, host: str, port: int, link: TwoWaySocket, *, wants_only_file: bool = False
+        self,
+        host: str,
+        port: int,
+        link: TwoWaySocket,
+        *,
+        wants_only_file: bool = False,
+        rdb_filter: RdbFilter | None = None,
     ) -> None:
         """``port`` is where it says that it listens."""
         self.host, self.port = host, port
         self.wants_only_file = wants_only_file  # as a backup
+        self.rdb_filter = rdb_filter
         self.state = "wait_bgsave"  # in Redis' words; then "send_bulk" and "online"
         self.offset = 0  # that it has acknowledged
         self.heard_s = time.monotonic()
@@ -168,6 +178,9 @@ class Replicas:
                 stream.await_from(replica, None)
 
     def _serve(self, replica: Replica, argv: Argv) -> Iterator[bytes]:
+        if replica.rdb_filter is not None:
+            yield self._filtered_copy(replica.rdb_filter, with_id=len(argv) > 1)
+            return
         stream_id, offset = _asked_for(argv)
         stream = self._present_stream()
         if stream.id == stream_id and stream.has(offset):
@@ -181,6 +194,15 @@ class Replicas:
                 return
         replica.state, replica.offset = "online", offset
         yield from self._send_stream(replica, stream_id, offset)
+
+    def _filtered_copy(self, rdb_filter: RdbFilter, *, with_id: bool) -> bytes:
+        """The reply with an RDB file that has no keys. No stream follows it. Raises a RaftError."""
+        self._node.read_barrier(may_follow=True)
+        with self._machine.lock:
+            libraries = self._machine.store.system_text(LIBRARIES)
+        data = file_without_keys(libraries if rdb_filter == "functions" else None)
+        head = b"+FULLRESYNC %b 0\r\n" % (b"0" * 40) if with_id else b""
+        return head + b"$%d\r\n%b" % (len(data), data)
 
     def _present_stream(self) -> ReplicaStream:
         """The stream with all that was written until now. One begins if need be. Raises a RaftError."""

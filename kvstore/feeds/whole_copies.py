@@ -21,7 +21,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
+from kvstore.client.rdb_file import END, MAGIC
+from kvstore.data.dump import VERSION
 from kvstore.state import rdb_snapshot
+from kvstore.state.libraries import decode_libraries, rdb_records
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
 from raft.disk_health import DISK_RESERVE_BYTES
@@ -59,6 +62,13 @@ def redis_file(reader: SnapshotReader, directory: Path) -> Iterator[Path]:
         if rdb_snapshot.start(reader, path).wait():
             raise CopyError("the copy could not be written; the node's log says why")
         yield path
+
+
+def file_without_keys(libraries: bytes | None) -> bytes:
+    """An RDB file with only the function libraries, given as the state stores them."""
+    records = rdb_records(decode_libraries(libraries)) if libraries else b""
+    no_checksum = bytes(8)
+    return MAGIC + b"%03d" % VERSION + records + bytes((END,)) + no_checksum
 
 
 class WholeCopy:

@@ -8,7 +8,14 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.errors import BadRequestError, TooLargeError
-from kvstore.protocol.arguments import INT64_MAX, parse_int, printable, syntax_error, wrong_arity
+from kvstore.protocol.arguments import (
+    INT64_MAX,
+    parse_int,
+    parse_timeout_ms,
+    printable,
+    syntax_error,
+    wrong_arity,
+)
 from kvstore.protocol.replies import Argv
 
 # SESSION DO id serial first-unanswered; the command itself follows.
@@ -31,6 +38,18 @@ def check_ping(argv: Argv) -> None:
 def check_bgsave(argv: Argv) -> None:
     if [word.upper() for word in argv[1:]] not in ([], [b"SCHEDULE"]):
         raise syntax_error()
+
+
+def parse_waitaof(argv: Argv) -> tuple[int, int, int]:
+    """The arguments of WAITAOF: numlocal, numreplicas, and the timeout in milliseconds."""
+    local = parse_int(argv[1])
+    if local not in (0, 1):
+        raise BadRequestError("value is out of range, value must between 0 and 1")
+    negative = "value is out of range, must be positive"
+    replicas = parse_int(argv[2], negative)
+    if replicas < 0:
+        raise BadRequestError(negative)
+    return local, replicas, parse_timeout_ms(argv[3])
 
 
 def check_eval(argv: Argv) -> int:

@@ -157,10 +157,11 @@ class Transactions:
         queue = client.queue
         if queue is None:
             raise BadRequestError("EXEC without MULTI")
-        client.queue = None
+        client.queue, client.is_in_exec = None, True
         try:
             return self._exec_queue(queue, caller)
         finally:
+            client.is_in_exec = False
             client.unwatch()
 
     def _exec_queue(self, queue: CommandQueue, caller: Caller) -> Reply:
@@ -217,8 +218,6 @@ class Transactions:
         if command.is_for_store:
             self._client.show([argv])
             return next(replies)
-        if command.name == "WAIT":
-            argv = [argv[0], b"0", argv[2]]  # as in Redis, nothing waits within a transaction
         reply, busy_s = caller.call(command.name, argv)
         ending.called(self._client, argv, reply, busy_s)
         return reply

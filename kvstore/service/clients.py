@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
+import weakref
 from collections.abc import Callable, Iterable
 
 from kvstore.access.users import User
@@ -11,9 +12,9 @@ from kvstore.commands.requests import Language
 from kvstore.data.keyspace import WatchedKeys
 from kvstore.feeds.blocked_clients import BlockedClient
 from kvstore.feeds.change_feed import Watcher
-from kvstore.feeds.output_buffers import Outbox, TwoWaySocket
+from kvstore.feeds.output_buffers import BufferLimit, Outbox, TwoWaySocket
 from kvstore.feeds.pubsub import Kind
-from kvstore.feeds.replicas import Replica
+from kvstore.feeds.replicas import RdbFilter, Replica
 from kvstore.feeds.tracking_table import Cache
 from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
@@ -39,6 +40,7 @@ class Replication:
     def __init__(self) -> None:
         self.port = 0  # where it says that it listens
         self.wants_only_file = False  # it will ask for a whole copy, and not for what follows
+        self.rdb_filter: RdbFilter | None = None  # all that the copy is to hold
         self.replica: Replica | None = None  # it is one
 
 
@@ -64,6 +66,11 @@ class Client:
         self.is_leaving = False  # it said QUIT: nothing after that is answered
         self.is_ending = False  # this node has heard the last of it, and answers that
         self.last_write_index = 0  # in the log, for WAIT
+        self.async_write = (
+            0,
+            0,
+        )  # index and term of its last write that was answered before the commit
+        self.is_in_exec = False  # its queued commands are being executed
         self.muted: float = 0  # how many replies it does not want
         self.last = LastRequest(self.began_s)
         self.blocked_by = ""  # "PAUSE" or "WAIT", as long as its request waits for that
@@ -136,7 +143,7 @@ class Client:
     def open_outbox(self) -> None:
         """From now on the client may get pushes. All earlier replies have to be sent."""
         if self.outbox is None:
-            self.outbox = Outbox(self.link.sock, self.service.replies)
+            self.outbox = Outbox(self.link.sock, self.service.replies, _pubsub_limit(self))
 
     def settle_outbox(self) -> None:
         """When all replies are sent: keep an outbox only if there may be pushes."""
@@ -248,3 +255,17 @@ class Client:
             f"user={'' if self.user is None else self.user.name} "
             f"redir={cache.mode.redirect if cache else -1} resp={self.protocol}"
         )
+
+
+def _pubsub_limit(client: Client) -> Callable[[], BufferLimit | None]:
+    """Returns the limit for subscribers while the client is one."""
+    # Weak, or the client and its outbox would keep each other alive after the connection has ended.
+    reference = weakref.ref(client)
+
+    def limit() -> BufferLimit | None:
+        found = reference()
+        if found is None or not found.is_subscribed:
+            return None
+        return found.service.live_settings.buffer_limits["pubsub"]
+
+    return limit

@@ -55,9 +55,10 @@ def _set(client: Client, argv: Argv) -> Reply:
     for_all: dict[str, bytes | None] = {}  # None: each node's own value
     for name, value in _new_values(service, argv).items():
         newer = _newer_name(name)
-        new: bytes | None = value
+        new: bytes | None
         try:
-            puts[newer] = checked(service, newer, value)
+            new = PARAMETERS[newer].complete(service, value)
+            puts[newer] = checked(service, newer, new)
         except ValueError as error:
             # Where "default" is a value as any other, as it is for proc-title-template, it means just that.
             own = service.live_settings.own.get(newer)

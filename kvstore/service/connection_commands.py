@@ -120,9 +120,15 @@ def hello(client: Client, argv: Argv) -> Reply:
         b"proto": protocol,
         b"id": client.id,
         b"mode": b"standalone",
-        b"role": b"master" if is_serving_primary(told_status(client.service)) else b"replica",
+        b"role": _hello_role(client),
         b"modules": [],
     }
+
+
+def _hello_role(client: Client) -> bytes:
+    if client.service.settings.witness:
+        return b"sentinel"  # as in ROLE: it has no data to be a master or a replica of
+    return b"master" if is_serving_primary(told_status(client.service)) else b"replica"
 
 
 # ---- CLIENT --------------------------------------------------------------------------------------
@@ -182,6 +188,10 @@ def _mute(client: Client, argv: Argv) -> Reply:
     mode = argv[2].upper()
     if mode not in _MUTED:
         raise syntax_error()
+    if client.is_in_exec and mode != b"ON":  # it would swallow the reply to EXEC
+        raise BadRequestError(
+            f"CLIENT REPLY {mode.decode()} is not allowed inside a transaction: send it before MULTI"
+        )
     # After OFF, SKIP changes nothing.
     client.muted = 0 if mode == b"ON" else max(client.muted, _MUTED[mode])
     return OK

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.protocol.arguments import printable
+from kvstore.service.buffer_limits import DEFAULT_LIMITS, BufferLimits
 from kvstore.service.redis_settings import SETTABLE
 
 SILENCE_S_MAX: Final = 12 * 3600
@@ -22,6 +23,7 @@ class LiveSettings:
     idle_s_max: int = 0  # that a client may say nothing, unless it listens; 0: for ever
     # After this time a silent client is asked for a sign of life; 0: after hours.
     keepalive_s: int = 30
+    buffer_limits: BufferLimits = field(default_factory=lambda: DEFAULT_LIMITS)
     ignored: dict[str, str] = field(default_factory=dict)  # they mean nothing here
     # Held while values are put in force: a client's thread does it, and the one that applies entries.
     changing: threading.Lock = field(default_factory=threading.Lock)

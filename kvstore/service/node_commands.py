@@ -21,6 +21,7 @@ from kvstore.service import (
     pubsub_commands,
     script_commands,
     server_commands,
+    wait_commands,
 )
 from kvstore.service.clients import Client
 
@@ -28,6 +29,7 @@ FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
     **acl_commands.FUNCTIONS,
     **connection_commands.FUNCTIONS,
     **server_commands.FUNCTIONS,
+    **wait_commands.FUNCTIONS,
     **diagnosis_commands.FUNCTIONS,
     **cluster_commands.FUNCTIONS,
     **discovery.FUNCTIONS,

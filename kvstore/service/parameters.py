@@ -13,11 +13,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.feeds.output_buffers import PUSHES_WAITING_BYTES_MAX
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.notify import parse_classes, show_classes
 from kvstore.scripts.process import SCRIPT_S_MAX
 from kvstore.service.announced import told_status
+from kvstore.service.buffer_limits import parse_limits, show_limits
 from kvstore.service.discovery import is_serving_primary, known_primary, sure_copies
 from kvstore.service.redis_settings import (
     FIXED,
@@ -36,7 +36,6 @@ from kvstore.service.service import Service
 from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
 from kvstore.settings.open_files import clients_allowed
 from kvstore.state.memory import memory_of_host, memory_warnings
-from kvstore.state.replica_stream import AWAITED_BYTES_MAX
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +52,8 @@ class Parameter(NamedTuple):
     # is wrong. None: the parameter can't change while the node runs.
     set: Callable[[Service, bytes], Put] | None = None
     why_not: str = IMMUTABLE  # it can't change
+    # Adds the present rest to a new value that names only a part of the setting. Raises ValueError.
+    complete: Callable[[Service, bytes], bytes] = lambda service, text: text
 
 
 def _by_flag(get: Callable[[Service], object], flag: str) -> Parameter:
@@ -167,8 +168,31 @@ def _set_request_bytes(service: Service, text: bytes) -> Put:
 
 
 def _set_protected(service: Service, text: bytes) -> Put:
-    why_not = "clients of other hosts always have to log in: use ACL SETUSER, or --password-file"
-    return _keep(YES_OR_NO(text) == "yes", why_not)
+    """Accepted without effect: clients of other hosts always have to log in."""
+    YES_OR_NO(text)
+    return _nothing
+
+
+def _set_query_buffer(service: Service, text: bytes) -> Put:
+    """Accepted without effect: ``--max-request-bytes`` bounds what is buffered for a client."""
+    parse_bytes(text, 1024 * 1024)
+    return _nothing
+
+
+def _set_stale_data(service: Service, text: bytes) -> Put:
+    is_kept = YES_OR_NO(text) == "yes" or service.settings.replica_reads != "stale"
+    return _keep(is_kept, "this node was started with --replica-reads stale")
+
+
+def _all_buffer_limits(service: Service, text: bytes) -> bytes:
+    """The limits of all classes, with new ones for those in ``text``."""
+    limits = parse_limits(text)
+    service.proposals.catch_up_soon()  # another node may just have set another class
+    return show_limits({**service.live_settings.buffer_limits, **limits}).encode()
+
+
+def _set_buffer_limits(service: Service, text: bytes) -> Put:
+    return partial(setattr, service.live_settings, "buffer_limits", parse_limits(text))
 
 
 def _set_password(service: Service, text: bytes) -> Put:
@@ -280,11 +304,12 @@ _OWN: Final[dict[str, Parameter]] = {
     "protected-mode": Parameter(lambda s: "yes", _set_protected),
     "proto-max-bulk-len": Parameter(lambda s: s.settings.request_bytes_max, _set_request_bytes),
     "client-query-buffer-limit": Parameter(
-        lambda s: s.settings.request_bytes_max, _set_request_bytes
+        lambda s: s.settings.request_bytes_max, _set_query_buffer
     ),
-    "client-output-buffer-limit": _fixed(
-        f"normal 0 0 0 slave {AWAITED_BYTES_MAX} 0 0 pubsub {PUSHES_WAITING_BYTES_MAX} 0 0",
-        "clients are disconnected when they are this many bytes behind",
+    "client-output-buffer-limit": Parameter(
+        lambda s: show_limits(s.live_settings.buffer_limits),
+        _set_buffer_limits,
+        complete=_all_buffer_limits,
     ),
     "replicaof": Parameter(_primary),
     "replica-read-only": Parameter(_read_only, _set_read_only),
@@ -296,8 +321,8 @@ _OWN: Final[dict[str, Parameter]] = {
     "unixsocketperm": _fixed(f"{SOCKET_MODE:o}", "the group of the directory says who may connect"),
     "replica-announce-ip": _by_flag(lambda s: s.settings.advertise_host, "advertise-host"),
     "replica-announce-port": _by_flag(lambda s: s.settings.advertise_port, "advertise-port"),
-    "replica-serve-stale-data": _by_flag(
-        lambda s: _yes_or_no(s.settings.replica_reads == "stale"), "replica-reads"
+    "replica-serve-stale-data": Parameter(
+        lambda s: _yes_or_no(s.settings.replica_reads == "stale"), _set_stale_data
     ),
     "dir": _by_flag(lambda s: s.settings.data_dir.absolute(), "data-dir"),
     "dbfilename": Parameter(lambda s: FILE_NAME, why_not="can't set protected config"),
@@ -335,7 +360,7 @@ FOR_ALL_NODES: Final = frozenset(
     (
         *("maxmemory", "maxmemory-policy", "notify-keyspace-events", "tracking-table-max-keys"),
         *("slowlog-log-slower-than", "slowlog-max-len", "latency-monitor-threshold"),
-        *("timeout", "tcp-keepalive", _BUSY),
+        *("timeout", "tcp-keepalive", "client-output-buffer-limit", _BUSY),
         *SETTABLE,
     )
 )

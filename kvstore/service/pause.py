@@ -22,8 +22,10 @@ class Pause:
     def begin(self, duration_s: float, *, only_writes: bool) -> None:
         """If there is a pause already, the longer time and the stricter kind count."""
         with self._changed:
-            until_s = time.monotonic() + duration_s
-            if self.is_on:
+            now_s = time.monotonic()
+            until_s = now_s + duration_s
+            # On an idle node no request has noticed that the last pause has expired.
+            if self.is_on and self._until_s > now_s:
                 only_writes &= self._only_writes
                 until_s = max(until_s, self._until_s)
             self._only_writes, self._until_s, self.is_on = only_writes, until_s, True

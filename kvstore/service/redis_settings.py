@@ -108,7 +108,8 @@ lazyfree-lazy-eviction=no lazyfree-lazy-expire=no lazyfree-lazy-server-del=no la
 lazyfree-lazy-user-flush=no no-appendfsync-on-rewrite=no rdb-del-sync-files=no
 rdb-save-incremental-fsync=no rdbchecksum=no rdbcompression=no repl-disable-tcp-nodelay=no
 repl-diskless-sync=no replica-ignore-disk-write-errors=no replica-ignore-maxmemory=yes
-replica-lazy-flush=no stop-writes-on-bgsave-error=no
+replica-lazy-flush=no stop-writes-on-bgsave-error=no activedefrag=no
+dual-channel-replication-enabled=no extended-redis-compatibility=no
 """,
     ),
     (
@@ -117,9 +118,14 @@ replica-lazy-flush=no stop-writes-on-bgsave-error=no
 auto-aof-rewrite-percentage=100 cluster-migration-barrier=1 cluster-replica-validity-factor=10 hz=10
 lfu-decay-time=1 lfu-log-factor=10 list-compress-depth=0 min-replicas-max-lag=10
 repl-diskless-sync-delay=5 repl-diskless-sync-max-replicas=0 replica-priority=100 shutdown-timeout=10
+acllog-max-len=128 prefetch-batch-max-size=16 active-defrag-cycle-us=500
 """,
     ),
     (_number(1), "maxmemory-samples=5 repl-ping-replica-period=10 repl-timeout=60"),
+    (
+        _number(1),
+        "lookahead=16 max-new-connections-per-cycle=10 max-new-tls-connections-per-cycle=1",
+    ),
     (_number(1, 10), "active-expire-effort=1"),
     (_number(0, 100), "maxmemory-eviction-tenacity=10"),
     (_number(1, 99), "active-defrag-cycle-max=25 active-defrag-cycle-min=1"),
@@ -139,7 +145,7 @@ stream-node-max-entries=100 zset-max-listpack-entries=128
         """
 auto-aof-rewrite-min-size=67108864 cluster-link-sendbuf-limit=0 hash-max-listpack-value=64
 hll-sparse-max-bytes=3000 set-max-listpack-value=64 stream-node-max-bytes=4096
-zset-max-listpack-value=64
+zset-max-listpack-value=64 replica-full-sync-buffer-limit=0
 """,
     ),
     (_size(1), "active-defrag-ignore-bytes=104857600 repl-backlog-size=1048576"),
@@ -165,7 +171,7 @@ socket-mark-id=0 supervised=no syslog-enabled=no syslog-facility=local0 syslog-i
 tcp-backlog=128
 """,
     "this store has nothing like it": """
-activedefrag=no bind-source-addr= cluster-announce-bus-port=0 cluster-announce-hostname=
+bind-source-addr= cluster-announce-bus-port=0 cluster-announce-hostname=
 cluster-announce-human-nodename= cluster-announce-ip= cluster-announce-port=0
 cluster-announce-tls-port=0 cluster-preferred-endpoint-type=ip replica-announced=yes
 shutdown-on-sigint=default shutdown-on-sigterm=default tls-ca-cert-dir= tls-ciphers= tls-ciphersuites=
@@ -174,7 +180,6 @@ tls-key-file-pass= tls-prefer-server-ciphers=no tls-protocols= tls-session-cache
 tls-session-cache-timeout=300 tls-session-caching=yes
 """,
     "say ACL SETUSER name allchannels": "acl-pubsub-default=resetchannels",
-    "it is always 128": "acllog-max-len=128",
     "the nodes know each other by --cluster-secret-file": "masterauth= masteruser=",
     "let the service manager set it, as OOMScoreAdjust= of systemd does": """
 oom-score-adj=no oom-score-adj-values='0 200 800'

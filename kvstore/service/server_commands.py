@@ -1,4 +1,4 @@
-"""Commands about the server, such as COMMAND and WAIT.
+"""Commands about the server, such as COMMAND and SAVE.
 
 One function for each, which gets the client and its request, and returns the reply or raises it as
 a KVError. It runs on that client's own thread, so it may wait. If it raises the NoLeaderError of
@@ -10,17 +10,15 @@ FUNCTIONS, at the end, has them by name. Their syntax is in ``kvstore/commands/s
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable, Mapping, Sequence
-from itertools import pairwise
-from typing import Any, Final, cast
+from collections.abc import Callable, Mapping
+from typing import Final
 
 from kvstore.access.command_rules import CATEGORIES, categories_of
 from kvstore.access.users import key_flags
 from kvstore.commands import registry
-from kvstore.commands.blocking import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError, TooLargeError
-from kvstore.protocol.arguments import parse_int, parse_timeout_ms, syntax_error
+from kvstore.feeds.replicas import RdbFilter
+from kvstore.protocol.arguments import parse_int, printable, syntax_error
 from kvstore.protocol.command import Command
 from kvstore.protocol.patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
@@ -32,77 +30,12 @@ from kvstore.service.discovery import (
     known_primary,
     offset_of,
     reached_secondaries,
-    sure_copies,
 )
 from kvstore.service.info import info
 from kvstore.service.info_memory import memory_stats
+from kvstore.service.saves import FILE_NAME
 from kvstore.service.subcommands import Subcommand, Subcommands
-from kvstore.settings.address import Address
-from raft.errors import RaftError
-from raft.ready import Role
-
-WAIT_S_MAX: Final = 3600.0
-
-
-def wait(client: Client, argv: Argv) -> Reply:
-    """How many other voters with data hold this connection's last write; waits for ``numreplicas``."""
-    wanted = parse_int(argv[1])
-    timeout_ms = parse_timeout_ms(argv[2])
-    # To Redis 0 means "for ever"; here no thread waits longer than an hour. And, as in Redis, it
-    # waits only while its client is there: threads of clients that ask and go must not gather.
-    deadline_s = time.monotonic() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
-    client.unblocked_with, client.blocked_by = "", "WAIT"
-    client.note_blocked()
-    try:
-        return _wait_for_voters(client, wanted, deadline_s)
-    finally:
-        client.blocked_by = ""
-        client.note_blocked()
-
-
-def _wait_for_voters(client: Client, wanted: int, deadline_s: float) -> int:
-    pause_s = 0.001
-    while True:
-        held = _count_voters(client, wanted)
-        if client.unblocked_with == "ERROR":
-            raise UnblockedError(UNBLOCKED)
-        is_over = client.unblocked_with == "TIMEOUT" or time.monotonic() >= deadline_s
-        if held >= wanted or is_over or client.link.is_gone():
-            return held
-        time.sleep(pause_s)
-        pause_s = min(1.2 * pause_s, 0.05)
-
-
-def _count_voters(client: Client, wanted: int) -> int:
-    """How many other voters hold its last write, if that matters up to ``wanted``."""
-    status, index = client.service.node.status(), client.last_write_index
-    if status.role is Role.LEADER:
-        return sum(
-            m.member.voter
-            and not (m.is_leader or m.member.witness)
-            and (m.match_index or 0) >= index
-            for m in status.members
-        )
-    if not client.is_served:
-        client.service.node.read_barrier()  # raises which node is the primary, or that there is none
-    # It is applied here, so a majority has it. Of the others only the primary knows.
-    sure = sure_copies(client.service.node.membership)
-    if client.service.node.membership.witness_id is not None:
-        sure = max(sure, 1)  # the primary
-    if wanted <= sure or status.leader is None:
-        return sure
-    told = client.service.ask_node(Address(status.leader.host, status.leader.port), "CLUSTER") or {}
-    others = [
-        member
-        for member in cast("Sequence[Mapping[str, Any]]", told.get("members") or ())
-        if member["voter"]
-        and not member.get("witness")
-        and member["member_id"] != status.identity.member_id
-    ]
-    leads = status.leader.member_id
-    held = sum(m["member_id"] == leads or (m["match_index"] or 0) >= index for m in others)
-    return max(sure, held)
-
+from raft.errors import AskAgainError, NoLeaderError, RaftError
 
 # ---- The server ----------------------------------------------------------------------------------
 
@@ -172,7 +105,7 @@ def _flags(command: Command) -> list[str]:
         "no_auth": is_free,
         "no_mandatory_keys": is_script,
         "allow_busy": is_free or (is_transaction and "fast" in own),
-        "blocking": "blocking" in own,
+        "blocking": "blocking" in own | command.also,
         "movablekeys": is_script or command.more_keys,
     }
     return [word for word, is_true in words.items() if is_true]
@@ -321,7 +254,13 @@ def _catch_up(client: Client) -> None:
         client.service.node.read_barrier(may_follow=True)
     except RaftError as error:  # it may be called again: see above
         client.service.saves.trouble = str(error)  # scripts may look at INFO alone
-        raise
+        if isinstance(error, AskAgainError) or not isinstance(error, NoLeaderError):
+            raise
+        raise NoLeaderError(
+            f"{error.reason or 'no primary is known'}. {FILE_NAME} was not written, because this "
+            "node may lack the last writes. To save what it has: cluster_manager.py --action "
+            "backup --from-node HOST:PORT"
+        ) from None
 
 
 def _ensure_saved(client: Client) -> None:
@@ -386,17 +325,25 @@ def role(client: Client, argv: Argv) -> Reply:
 
 
 def replconf(client: Client, argv: Argv) -> Reply:
-    for option, value in pairwise(argv[1:]):
+    for option, value in zip(argv[1::2], argv[2::2], strict=False):
         if option.lower() == b"listening-port":
             client.replication.port = parse_int(value)
         elif option.lower() == b"rdb-only":  # from redis-cli --rdb
             client.replication.wants_only_file = parse_int(value) != 0
+        elif option.lower() == b"rdb-filter-only":  # from redis-cli --functions-rdb
+            client.replication.rdb_filter = _parse_rdb_filter(value)
     return OK
+
+
+def _parse_rdb_filter(text: bytes) -> RdbFilter:
+    for word in text.split():
+        if word.lower() != b"functions":
+            raise BadRequestError(f"Unrecognized rdb-filter-only option: {printable(word)}")
+    return "functions" if text.split() else "nothing"
 
 
 FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
     "REPLCONF": replconf,
-    "WAIT": wait,
     "TIME": time_,
     "COMMAND": command,
     "HELP": help_,

@@ -10,7 +10,8 @@ import redis
 
 from kvstore.server.connection import STALL_S
 from kvstore.server.listener import TCPServer
-from tests.support.prompt_node import Talk, client_of, connect
+from kvstore.version import PROGRAM
+from tests.support.prompt_node import Talk, agree_on, client_of, connect
 
 
 def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: TCPServer) -> None:
@@ -43,7 +44,8 @@ def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: 
         ("latency-tracking-info-percentiles 101", "should sit between [0.0,100.0]"),
         ("requirepass secret", "use ACL SETUSER default >PASSWORD, or --password-file"),
         ("replica-read-only no", "writes go to the primary"),
-        ("protected-mode no", "have to log in: use ACL SETUSER, or --password-file"),
+        ("protected-mode off", "argument must be 'yes' or 'no'"),
+        ("client-output-buffer-limit pubsub", "arguments in buffer limit configuration."),
         ("proto-max-bulk-len 100gb", "bytes here (--max-request-bytes)"),
         ("lua-time-limit -1", "argument must be between 0 and 9223372036854775807 inclusive"),
         ("lua-time-limit soon", "argument couldn't be parsed into an integer"),
@@ -74,6 +76,9 @@ def test_config_set_when_it_can_not_be_done_here_then_the_error_says_why(
         ("busy-reply-threshold", "0"),
         ("protected-mode", "yes"),
         ("cluster-enabled", "no"),
+        ("activedefrag", "yes"),
+        ("acllog-max-len", "1000"),
+        ("client-output-buffer-limit", "normal 0 0 0 slave 0 0 0 pubsub 1000 100 5"),
     ],
 )
 def test_config_when_a_tool_sets_it_then_it_reads_the_same(
@@ -189,3 +194,39 @@ def test_config_when_a_timeout_is_set_then_idle_clients_end_and_listeners_stay(
 
         assert idle.sock.recv(1) == b""
         assert client.publish("a", "b") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("protected-mode", "no"),
+        ("client-query-buffer-limit", "1gb"),
+        ("slave-serve-stale-data", "yes"),
+    ],
+)
+def test_config_set_when_it_would_lift_a_guard_then_it_is_accepted_and_changes_nothing(
+    server: TCPServer, name: str, value: str
+) -> None:
+    with client_of(server) as client:
+        before = client.config_get("*")
+        assert client.config_set(name, value)
+        assert client.config_get("*") == before
+
+
+def test_buffer_limit_when_classes_are_set_one_by_one_then_all_nodes_get_all_of_them(
+    server: TCPServer,
+) -> None:
+    name, both = "client-output-buffer-limit", "normal 0 0 0 slave 1 2 3 pubsub 1048576 1000 60"
+    agree_on(server.service.store, PROGRAM.level)
+    with client_of(server) as client:
+        before = client.config_get(name)
+        client.config_set(name, "PubSub 1mb 1k 60")
+        client.config_set(name, "replica 1 2 3")
+        for wrong in ("master 1 1 1", "pubsub x 1 1", "pubsub 1 1 -1", "normal 1 1 1 pubsub"):
+            with pytest.raises(redis.ResponseError, match="buffer limit configuration"):
+                client.config_set(name, wrong)
+
+        assert client.config_get(name) == {name: both}
+        assert server.service.live_settings.agreed == {name: both.encode()}
+        client.config_set(name, "default")
+        assert client.config_get(name) == before

@@ -11,6 +11,7 @@ from kvstore.protocol.resp import encode_request
 from kvstore.server.executor import answer_peer
 from kvstore.server.listener import TCPServer
 from kvstore.service.connection_commands import NAME_BYTES_MAX
+from kvstore.service.pause import Pause
 from kvstore.version import PROGRAM
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, connect
@@ -223,3 +224,27 @@ def test_name_when_it_is_very_long_then_refused(server: TCPServer) -> None:
     with connect(server) as sock:
         sock.sendall(encode_request([b"CLIENT", b"SETNAME", b"n" * (NAME_BYTES_MAX + 1)]))
         assert sock.recv(1000).startswith(b"-ERR a client name may have")
+
+
+def test_pause_when_an_earlier_one_has_expired_unnoticed_then_only_the_new_one_counts() -> None:
+    pause = Pause()
+    pause.begin(0.0, only_writes=False)
+
+    pause.begin(3600.0, only_writes=True)
+
+    assert pause.stops_writes
+    assert not pause.stops_all
+
+
+@pytest.mark.parametrize("mode", ["SKIP", "OFF"])
+def test_client_reply_when_queued_in_multi_then_every_request_still_gets_its_reply(
+    server: TCPServer, mode: str
+) -> None:
+    agree_on(server.service.store, PROGRAM.level)
+    talk = Talk(server)
+
+    talk.say("MULTI", f"CLIENT REPLY {mode}", "SET a 1", "EXEC", "GET a")
+
+    talk.hears("+OK +QUEUED +QUEUED *2")
+    assert b"not allowed inside a transaction" in talk.file.readline()
+    talk.hears("+OK $1 1")

@@ -41,7 +41,7 @@ def ask(client: redis.Redis, *requests: Sequence[str | bytes]) -> list[Any]:
     client.response_callbacks.clear()
     pipeline = client.pipeline(transaction=False)
     for request in requests:
-        pipeline.execute_command(*request)
+        pipeline.execute_command(*request)  # type: ignore[no-untyped-call]
     return pipeline.execute(raise_on_error=False)
 
 
@@ -112,11 +112,11 @@ def test_users_when_imported_then_they_may_do_what_they_could(program: str, tmp_
         for number in range(USERS):
             selectors = [f"({' '.join(random_rules(rng, targets))})" for _ in range(number % 3)]
             rules = ["on", ">pw", *random_rules(rng, targets), *selectors]
-            there.execute_command("ACL", "SETUSER", f"u{number}", *rules)  # type: ignore[no-untyped-call]
+            there.execute_command("ACL", "SETUSER", f"u{number}", *rules)
 
         import_users(source.address.port, port)
 
-        here.execute_command("ACL", "SETUSER", "all", *(f"+{name}" for name in arities))  # type: ignore[no-untyped-call]
+        here.execute_command("ACL", "SETUSER", "all", *(f"+{name}" for name in arities))
         requests = list(requests_to_try(arities))
         different = {}
         for number in range(USERS):

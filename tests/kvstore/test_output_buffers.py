@@ -15,6 +15,7 @@ from kvstore.feeds import output_buffers
 from kvstore.feeds.output_buffers import (
     IDLE_S,
     PART_BYTES,
+    BufferLimit,
     Outbox,
     TwoWaySocket,
     WaitingReplies,
@@ -155,6 +156,34 @@ def test_client_that_reads_no_push_is_cut_off_once(
         outbox.close()
 
     assert caplog.text.count("cut off") == 1
+
+
+@pytest.mark.parametrize(
+    ("limit", "later_s", "is_cut_off"),
+    [
+        (BufferLimit(0), 1000, False),
+        (BufferLimit(MIB), 0, True),
+        (BufferLimit(100 * MIB), 1000, False),
+        (BufferLimit(0, MIB, 60), 60, False),
+        (BufferLimit(0, MIB, 60), 61, True),
+        (BufferLimit(0, 100 * MIB, 60), 61, False),
+    ],
+)
+def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
+    caplog: pytest.LogCaptureFixture, limit: BufferLimit, later_s: int, is_cut_off: bool
+) -> None:
+    """The soft limit also applies if no further push comes."""
+    now_s, message = 0, bytes(MIB)
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        outbox = Outbox(ours, WaitingReplies(), lambda: limit, lambda: now_s)
+        for _ in range(40):
+            outbox.push(message)
+        now_s += later_s
+        outbox.enforce_limit()
+        outbox.close()
+
+    assert ("cut off" in caplog.text) is is_cut_off
 
 
 def test_requests_of_a_client_that_never_reads_then_there_is_room_for_those_of_others() -> None:

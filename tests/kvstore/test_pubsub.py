@@ -8,13 +8,12 @@ from contextlib import nullcontext
 import pytest
 
 from kvstore.errors import TooLargeError
-from kvstore.feeds import output_buffers
 from kvstore.feeds.pubsub import Kind, PubSub
 from kvstore.protocol.request_checks import CHANNEL_BYTES_MAX
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import PATIENCE_S, LineConnection
-from tests.support.prompt_node import PromptNode, Talk, agree_on
+from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
 
 
 class Listener:
@@ -176,20 +175,18 @@ def test_slow_subscriber_gets_everything_in_order_and_holds_up_nobody(server: TC
     slow.hears("+PONG")
 
 
-def test_subscriber_that_does_not_read_is_cut_off(
-    server: TCPServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_subscriber_that_does_not_read_is_cut_off(server: TCPServer) -> None:
     """Otherwise the messages that it leaves would fill the memory."""
-    monkeypatch.setattr(output_buffers, "PUSHES_WAITING_BYTES_MAX", 1_000_000)
+    with client_of(server) as client:
+        client.config_set("client-output-buffer-limit", "pubsub 1mb 0 0")
     idle, publisher = Talk(server), Talk(server)
     idle.say("SUBSCRIBE a")
     idle.hears("*3 $9 subscribe $1 a :1")
 
     text = "x" * 1_000_000
-    receivers = 1
-    while receivers:
+    for _ in range(25):  # less than the default limit
         publisher.say(f"PUBLISH a {text}")
-        receivers = int(publisher.file.readline()[1:])
+        publisher.file.readline()
 
     idle.sock.settimeout(PATIENCE_S)
     with pytest.raises(ConnectionError):

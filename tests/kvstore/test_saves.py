@@ -130,8 +130,9 @@ def test_bgsave_when_there_is_no_majority_then_info_says_that_it_failed(
     monkeypatch.setattr("kvstore.server.replicated_state.HOLD_S", 0.0)
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError()))
 
-    with pytest.raises(redis.RedisError):
-        client.bgsave()
+    for save in (client.bgsave, client.save):
+        with pytest.raises(redis.RedisError, match=r"dump\.rdb was not written.*--from-node"):
+            save()
 
     assert client.info("persistence")["rdb_last_bgsave_status"] == "err"
 

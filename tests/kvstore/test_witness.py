@@ -192,6 +192,15 @@ def test_wait_does_not_count_the_witness(shared: Cluster, node_id: str) -> None:
 
         assert connection.ask("WAIT", "1", "0") == 1
         assert connection.ask("WAIT", "2", "20") == 1
+        assert connection.ask("WAITAOF", "1", "1", "0") == [1, 1]
+        assert connection.ask("WAITAOF", "1", "2", "20") == [1, 1]
+
+
+@pytest.mark.cluster
+def test_hello_at_the_witness_names_the_same_role_as_role_does(shared: Cluster) -> None:
+    hello = ask(shared, WITNESS, "HELLO", "2")
+
+    assert hello[hello.index(b"role") + 1] == ask(shared, WITNESS, "ROLE")[0] == b"sentinel"
 
 
 @pytest.mark.cluster

@@ -1,0 +1,53 @@
+"""The value of ``client-output-buffer-limit``: a limit for each class of clients.
+
+Only the class ``pubsub`` has an effect. Replies to normal clients and the stream for replicas have bounds
+of their own, so their limits are only stored, for programs that read them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from kvstore.feeds.output_buffers import PUSHES_WAITING_BYTES_MAX, BufferLimit
+from kvstore.protocol.arguments import printable
+from kvstore.service.redis_settings import INT32_MAX, parse_bytes, parse_number
+from kvstore.state.replica_stream import AWAITED_BYTES_MAX
+
+BufferLimits = Mapping[str, BufferLimit]  # by class
+
+DEFAULT_LIMITS: Final[BufferLimits] = {
+    "normal": BufferLimit(0),
+    "slave": BufferLimit(AWAITED_BYTES_MAX),
+    "pubsub": BufferLimit(PUSHES_WAITING_BYTES_MAX),
+}
+
+
+def parse_limits(text: bytes) -> BufferLimits:
+    """The limits in a text such as ``pubsub 64mb 16mb 60``. Raises ValueError in Redis' words."""
+    words = text.split()
+    if len(words) % 4:
+        raise ValueError("Wrong number of arguments in buffer limit configuration.")
+    limits = {}
+    for start in range(0, len(words), 4):
+        word, hard, soft, seconds = words[start : start + 4]
+        name = "slave" if word.lower() == b"replica" else printable(word).lower()
+        if name not in DEFAULT_LIMITS:
+            raise ValueError("Invalid client class specified in buffer limit configuration.")
+        try:
+            limits[name] = BufferLimit(
+                parse_bytes(hard), parse_bytes(soft), parse_number(seconds, 0, INT32_MAX)
+            )
+        except ValueError:
+            raise ValueError(
+                "Error in hard, soft or soft_seconds setting in buffer limit configuration."
+            ) from None
+    return limits
+
+
+def show_limits(limits: BufferLimits) -> str:
+    """The limits as CONFIG GET shows them."""
+    return " ".join(
+        f"{name} {limit.hard_bytes} {limit.soft_bytes} {limit.soft_s}"
+        for name, limit in limits.items()
+    )

@@ -1,0 +1,183 @@
+"""WAIT and WAITAOF: how many nodes have a connection's last write.
+
+Rule 1: only connected voters with data count. A witness, a learner and a dead node do not.
+Rule 2: the node that the client talks to is "local". All others count as replicas, the primary too.
+Rule 3: WAITAOF counts a node only if its running process has said that it syncs its log.
+
+The functions run on the client's thread, as those of ``kvstore/service/server_commands.py`` do.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from typing import Any, Final, cast
+
+from kvstore.commands.blocking import UNBLOCKED, UnblockedError
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import parse_int, parse_timeout_ms
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.request_checks import parse_waitaof
+from kvstore.service.all_nodes import Question
+from kvstore.service.clients import Client
+from kvstore.service.discovery import sure_copies
+from kvstore.service.service import Service
+from kvstore.settings.address import Address
+from raft.membership import MemberId
+from raft.ready import Role
+from raft.status import NodeStatus
+
+WAIT_S_MAX: Final = 3600.0
+
+
+def wait(client: Client, argv: Argv) -> Reply:
+    """How many other voters have this connection's last write; waits for ``numreplicas``."""
+    wanted = parse_int(argv[1])
+    [count] = _block(
+        client, [wanted], parse_timeout_ms(argv[2]), lambda: [_count_replicas(client, wanted)]
+    )
+    return count
+
+
+def waitaof(client: Client, argv: Argv) -> Reply:
+    """Whether this node has synced the connection's last write to disk, and how many other voters have."""
+    local, replicas, timeout_ms = parse_waitaof(argv)
+    if local and client.service.settings.in_memory:
+        raise BadRequestError(
+            "WAITAOF cannot be used when numlocal is set but appendonly is disabled."
+        )
+    return [*_block(client, [local, replicas], timeout_ms, lambda: _count_synced(client))]
+
+
+def _block(
+    client: Client, wanted: Sequence[int], timeout_ms: int, count: Callable[[], Sequence[int]]
+) -> Sequence[int]:
+    """Call ``count`` until each of its numbers is as high as wanted, or the wait is over."""
+    if client.is_in_exec:  # as in Redis, nothing waits within a transaction
+        return count()
+    # To Redis 0 means "for ever"; here no thread waits longer than an hour. And, as in Redis, it
+    # waits only while its client is there: threads of clients that ask and go must not gather.
+    deadline_s = time.monotonic() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
+    client.unblocked_with, client.blocked_by = "", "WAIT"
+    client.note_blocked()
+    try:
+        pause_s = 0.001
+        while True:
+            counts = count()
+            if client.unblocked_with == "ERROR":
+                raise UnblockedError(UNBLOCKED)
+            is_enough = all(got >= needed for got, needed in zip(counts, wanted, strict=True))
+            is_over = client.unblocked_with == "TIMEOUT" or time.monotonic() >= deadline_s
+            if is_enough or is_over or client.link.is_gone():
+                return counts
+            time.sleep(pause_s)
+            pause_s = min(1.2 * pause_s, 0.05)
+    finally:
+        client.blocked_by = ""
+        client.note_blocked()
+
+
+def _count_replicas(client: Client, wanted: int) -> int:
+    """How many other voters have the last write. The count may stop at ``wanted``."""
+    status = _status(client)
+    replicas, sure = _connected_replicas(status), 0
+    is_committed = client.last_write_index <= status.commit_index and not _may_be_lost(client)
+    if status.role is not Role.LEADER and is_committed:
+        # A majority has it. Of the others only the primary knows.
+        membership = client.service.node.membership
+        sure = max(sure_copies(membership), membership.witness_id is not None)
+        sure = min(sure, len(replicas))
+        if wanted <= sure:
+            return sure
+    return max(sure, len(replicas & _holders(client, status)))
+
+
+def _count_synced(client: Client) -> Sequence[int]:
+    """The two numbers of WAITAOF."""
+    status, service = _status(client), client.service
+    holders = _holders(client, status)
+    is_local = status.identity.member_id in holders and _syncs(service)
+    return int(is_local), _count_syncing(service, holders & _connected_replicas(status))
+
+
+def _status(client: Client) -> NodeStatus:
+    """Raises a RaftError if only the primary may answer this client, and this node is not it."""
+    status = client.service.node.status()
+    if status.role is not Role.LEADER and not client.is_served:
+        client.service.node.read_barrier()
+    return status
+
+
+def _connected_replicas(status: NodeStatus) -> set[MemberId]:
+    """The other voters with data that this node can reach."""
+    return {
+        each.member.member_id
+        for each in status.members
+        if each.member.voter and not each.member.witness and each.link == "up"
+    }
+
+
+def _may_be_lost(client: Client) -> bool:
+    """Whether a new primary may have replaced the last write, which was answered before its commit."""
+    (index, term), driver = client.async_write, client.service.node.driver
+    if not 0 < index == client.last_write_index:
+        return False
+    with driver.lock:
+        core = driver.core
+        if core.term == term:
+            return False
+        # Once an entry has left the log, nothing tells its term.
+        is_known = core.log.first_index <= index <= core.log.commit_index
+        return not is_known or core.log.term_at(index) != term
+
+
+def _holders(client: Client, status: NodeStatus) -> set[MemberId]:
+    """The members that have written the last write to their logs, as far as the primary knows."""
+    if status.role is Role.LEADER:
+        progress = {each.member.member_id: each.match_index for each in status.members}
+    elif status.leader is not None:
+        told = client.service.ask_node(Address(status.leader.host, status.leader.port), "CLUSTER")
+        members = cast("Sequence[Mapping[str, Any]]", (told or {}).get("members") or ())
+        progress = {
+            each["member_id"]: each["match_index"] for each in members if each["link"] in ("", "up")
+        }
+    else:
+        progress = {}
+    if _may_be_lost(client):  # checked last: the primary may have changed meanwhile
+        return set()
+    index = client.last_write_index
+    return {member for member, match in progress.items() if match is not None and match >= index}
+
+
+# ---- Which nodes sync ----------------------------------------------------------------------------
+
+
+def _syncs(service: Service) -> bool:
+    """Whether this node syncs each entry to a disk before it acknowledges it."""
+    return service.settings.fsync == "always" and not service.settings.in_memory
+
+
+def _describe_process(service: Service, words: Argv) -> Iterator[bytes]:
+    yield service.node.identity.member_id.encode()
+    yield service.node.boot_id.encode()
+    yield b"%d" % _syncs(service)
+
+
+_SYNCS: Final = Question("SYNCS", _describe_process, reads=True)
+
+
+def _count_syncing(service: Service, members: Set[MemberId]) -> int:
+    """How many of these other nodes sync their logs. Each process is asked once."""
+    known = service.syncing_processes
+
+    def syncs(member: MemberId) -> bool | None:
+        boot_id, answer = known.get(member, ("", False))
+        return answer if service.node.peers.runs(member, boot_id) else None
+
+    if any(syncs(member) is None for member in members):
+        for member_id, boot_id, answer in service.all_nodes.ask(_SYNCS).found:
+            known[member_id.decode()] = boot_id.decode(), answer == b"1"
+    return sum(bool(syncs(member)) for member in members)
+
+
+FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"WAIT": wait, "WAITAOF": waitaof}

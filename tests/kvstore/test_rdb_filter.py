@@ -1,0 +1,42 @@
+"""REPLCONF rdb-filter-only, by which redis-cli --functions-rdb asks for a file without keys."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.protocol.resp import encode_request
+from kvstore.server.listener import TCPServer
+from kvstore.version import PROGRAM
+from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
+
+LIBRARY = "#!lua name=mine\nredis.register_function('one', function() return 1 end)"
+
+
+@pytest.mark.xfail(strict=True, reason="the filter does not reach the replica yet")
+@pytest.mark.slow
+@pytest.mark.parametrize("wanted", ["functions", ""])
+def test_functions_rdb_when_asked_for_then_the_file_has_no_keys(
+    server: TCPServer, node: PromptNode, wanted: str
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.set("a-key", "v")
+        client.function_load(LIBRARY)
+    talk = Talk(server)
+    talk.sock.sendall(encode_request([b"REPLCONF", b"rdb-filter-only", wanted.encode()]))
+    talk.say("SYNC")
+
+    talk.hears("+OK")
+    head = talk.file.readline()
+    assert head.startswith(b"$")
+    data = talk.file.read()
+    assert len(data) == int(head[1:])
+    assert data.startswith(b"REDIS")
+    assert b"a-key" not in data
+    assert (LIBRARY.encode() in data) is bool(wanted)
+
+
+def test_filter_when_it_is_unknown_then_it_is_refused(server: TCPServer) -> None:
+    talk = Talk(server)
+    talk.say("REPLCONF rdb-filter-only keys")
+    assert talk.file.readline() == b"-ERR Unrecognized rdb-filter-only option: keys\r\n"
