@@ -1,7 +1,7 @@
-"""Chance that is the same on every node, for commands that give or take any element.
+"""Deterministic random numbers for SPOP, and random numbers for reads such as SRANDMEMBER.
 
-A write draws from what its entry of the log says, so all nodes draw the same. Two reads draw
-different numbers.
+The seed of a write follows from the log, so all nodes draw the same members, and so does the
+process that runs scripts. Each read gets a new seed.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from zlib import crc32
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.moment import Moment
 from kvstore.errors import TooLargeError
+from kvstore.version import DRAWS_LEVEL
 
 # With repeated elements a reply could be longer than any collection.
 REPEATED_MAX: Final = 100_000
@@ -34,11 +35,18 @@ class Chance:
 
     @classmethod
     def of_write(cls, moment: Moment, key: bytes, length: int) -> Chance:
-        """For a key that has so many elements.
+        """The generator for a write that is about to remove members of a key with this length.
 
-        All commands of a transaction have the same revision: key and length tell them apart.
+        All commands of a transaction or script have the same revision, so their draws are numbered.
+        Call this only if the write changes the key: a script's other calls are not in the log.
         """
-        return cls(crc32(b"%d %d %b" % (moment.next_revision, length, key)))
+        seed = crc32(b"%d %d %b" % (moment.next_revision, length, key))
+        if moment.level < DRAWS_LEVEL:
+            return cls(seed)
+        revision, count = moment.draws
+        number = count if revision == moment.next_revision else 0
+        moment.draws = moment.next_revision, number + 1
+        return cls(number << 32 | seed)
 
     def below(self, limit: int) -> int:
         """A number from 0 to before ``limit``, each as likely as the others."""

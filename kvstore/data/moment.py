@@ -39,10 +39,13 @@ class Moment:
         # it.
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
         self.clock_offset_ms = 0  # how far Unix time is ahead of cluster time
+        self.level = 1  # that the members have agreed on
         self.keeps_unix_time = False  # whether the members know deadlines in Unix time
         self.keeps_idle_times = False  # whether they know idle times in cluster time
         # ---- Followed by the keyspaces ----
         self.revision = 0  # of the last write that changed something
+        # The last revision in which SPOP removed members, and how many SPOPs did so in it.
+        self.draws = 0, 0
         # ---- For INFO: counted since this node has had this state ----
         self.lost_counts = {"expired": 0, "evicted": 0}  # keys that no client has deleted
         self.hits = 0  # keys that were found by those who wanted to read them
@@ -52,7 +55,7 @@ class Moment:
 
     def agree(self, level: int, clock_offset_ms: int) -> None:
         """This is what the members have agreed on."""
-        self.clock_offset_ms = clock_offset_ms
+        self.level, self.clock_offset_ms = level, clock_offset_ms
         self.keeps_unix_time = level >= UNIX_DEADLINES_LEVEL
         self.keeps_idle_times = level >= IDLE_TIMES_LEVEL
 

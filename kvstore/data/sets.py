@@ -153,10 +153,10 @@ def smove(keys: Keyspace, source: bytes, destination: bytes, member: bytes) -> R
 def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
     """Removes one random member, or several, and returns them."""
     members = _members(keys, key)
-    chance = Chance.of_write(keys.moment, key, len(members))
-    ranks = chance.ranks(len(members), 1 if count is None else count)
-    names = [name for name, _ in members.take(ranks)]
-    if names:
+    names = []
+    if len(members) and count != 0:
+        chance = Chance.of_write(keys.moment, key, len(members))
+        names = [name for name, _ in members.take(chance.ranks(len(members), count or 1))]
         _save(keys, key, members, "spop")
     return SetReply(names) if count is not None else names[0] if names else None
 

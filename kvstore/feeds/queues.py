@@ -102,7 +102,7 @@ class Pipeline:
     def __init__(self, queues: Queues[W]) -> None:
         self._queues = queues
         self._fed: dict[bytes, str] = {}  # the awaited keys of earlier requests, which were these
-        self._may_feed_all = False  # one of these was a script that names no keys
+        self._may_feed_all = False  # one of these was SWAPDB, or a script that names no keys
 
     def is_cut_before(self, argv: Argv) -> bool:
         """Whether others may get something first that this request could see."""
@@ -112,9 +112,11 @@ class Pipeline:
         keys = keys_of(command, argv)
         if self._may_feed_all:
             return True
-        if self._fed and (not keys or any(self._may_differ(command.name, key) for key in keys)):
+        is_script = "script" in command.flags
+        sees_all = is_script or not keys  # a script may use keys that it does not declare
+        if self._fed and (sees_all or any(self._may_differ(command.name, key) for key in keys)):
             return True
-        self._may_feed_all = not keys and "script" in command.flags
+        self._may_feed_all = not keys and (is_script or command.name == "SWAPDB")
         self._fed.update(dict.fromkeys(filter(self._queues.is_awaited, keys), command.name))
         return False
 

@@ -54,11 +54,13 @@ class Job:
         name: bytes = b"",
         wants_words: bool = False,
         touches: bool = True,
+        has_blocked_clients: bool = False,
     ) -> None:
         """``steps`` says how many commands each step has; mostly there is only one.
 
         ``name`` is that of a job from another node: see ``kvstore/scripts/forwarded.py``. ``wants_words``: there
         somebody wants to see what its scripts call. Unless it ``touches``, keys that they use count as unused.
+        ``has_blocked_clients`` says that clients are blocked at that other node.
         """
         self.run = run
         self.steps = steps or (len(run),)
@@ -72,6 +74,7 @@ class Job:
         self.name = name
         self.wants_words = wants_words
         self.touches = touches
+        self.has_blocked_clients = has_blocked_clients
         self.began_s = time.monotonic()
         self.patience_s = PATIENCE_S
         self.is_slow = False  # it has taken more than SHORT_S

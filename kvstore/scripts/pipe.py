@@ -12,10 +12,11 @@ code. The server sends
                                                               what to say of the calls of scripts
       sha code                                                each script that the process lacks
       row                                                     each row that has changed, or is named
-      protocol steps rights touches [database key version]*
+      protocol steps rights touches blocked [database key version]*
         command*                                              each job: how many commands each step has, what
                                                               its user may do, whether keys are in use by it,
-                                                              and those that it has watched
+                                                              whether clients of its node are blocked,
+                                                              and the keys that it has watched
 
 and the process answers either with a question, or with what the jobs came to:
 

@@ -132,13 +132,16 @@ class Orders:
             self.keys[envelope.database, key] = None
         return in_words((envelope, argv))
 
-    def rows(self, find_user: Callable[[str], User | None]) -> Iterator[Argv]:
-        """The jobs, each for the user that its client has now."""
+    def rows(
+        self, find_user: Callable[[str], User | None], *, has_blocked_clients: bool
+    ) -> Iterator[Argv]:
+        """The jobs, each for the user that its client has now. The flag is about this node."""
         users = {name: find_user(name) for name in {job.user.name for job in self._jobs}}
         for job, run in zip(self._jobs, self._commands, strict=True):
             job.user = users[job.user.name] or NOBODY
             head = [b"%d" % job.protocol, b" ".join([b"%d" % count for count in job.steps])]
             head += [job.user.rights.encode("utf-8", "surrogateescape"), b"%d" % job.touches]
+            head.append(b"%d" % (job.has_blocked_clients if job.name else has_blocked_clients))
             for (database, key), version in job.watched.items():
                 head += (b"%d" % database, key, b"%d" % version)
             yield head

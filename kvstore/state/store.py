@@ -54,7 +54,7 @@ from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, SavedStr
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import decode_exec
 from kvstore.state.undelivered import decode_undo, encode_undo
-from kvstore.version import BLOCKS_LEVEL, PROGRAM, SESSION_PLACES_LEVEL
+from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_PLACES_LEVEL
 from raft.errors import NewerProgramNeededError
 from raft.messages import FIRST_PROGRAM
 from raft.parts import Parts
@@ -233,6 +233,11 @@ class KeyValueStore:
     def moved_away(self) -> KVError | None:
         """The error for any request about keys if another store has them now."""
         return self.handover.refusal if self.handover and self.handover.is_done else None
+
+    @property
+    def has_blocked_clients(self) -> bool:
+        """Whether a client of this node is blocked on a key. Any thread may ask."""
+        return any(keys.changes.awaited for keys in self.databases)
 
     @property
     def memory_bytes(self) -> int:
@@ -840,6 +845,9 @@ class KeyValueStore:
                 # At level 1 log indexes served as revisions and as ids of sessions. Another cluster
                 # may have the same ones.
                 self._end_sessions()
+                self.moment.revision = self.moment.next_revision
+            if level >= DRAWS_LEVEL:
+                # A script that ran at the old level has drawn other members: it must run again.
                 self.moment.revision = self.moment.next_revision
             self._agree(self.agreement._replace(level=level, version=version))
         return OK

@@ -61,6 +61,11 @@ def connect(server: TCPServer, node: PromptNode) -> Iterator[Connect]:
         client.close()
 
 
+def test_script_that_calls_a_module_command_is_pointed_to_the_manual(connect: Connect) -> None:
+    with pytest.raises(redis.exceptions.ResponseError, match=r"Unknown Redis .*What is missing"):
+        connect().eval("return redis.call('JSON.GET', 'k')", 0)
+
+
 def test_script_is_in_the_log_only_if_it_writes(connect: Connect, node: PromptNode) -> None:
     client = connect()
     entries = len(node.entries)

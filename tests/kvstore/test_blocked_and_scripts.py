@@ -1,0 +1,96 @@
+"""A blocked client gets an element before the next command of a pipeline, whatever keys scripts declare."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import redis
+
+from kvstore.server.listener import TCPServer
+from kvstore.version import PROGRAM
+from tests.support.cluster import PATIENCE_S, Cluster, eventually
+from tests.support.prompt_node import PromptNode, agree_on
+
+pytestmark = pytest.mark.slow
+
+_CALL = "return redis.call(unpack(ARGV))"
+_LIBRARY = f"#!lua name=calls\nredis.register_function('call', function(_, ARGV) {_CALL} end)"
+_SCRIPT, _FUNCTION = ["EVAL", _CALL, "1", "other"], ["FCALL", "call", "1", "other"]
+# What blocks, what feeds it, and what would take the element away.
+_KINDS = [
+    ("BLPOP q 0", "RPUSH q x", "LPOP q"),
+    ("BLMOVE q target LEFT LEFT 0", "RENAME source q", "LPOP q"),
+    ("BZPOPMIN q 0", "ZADD q 1 x", "ZPOPMIN q"),
+    (
+        "XREADGROUP GROUP g c BLOCK 0 STREAMS s >",
+        "XADD s * f v",
+        "XREADGROUP GROUP g d STREAMS s >",
+    ),
+]
+
+
+def _last_reply(port: int, blocks: str, requests: list[list[str]]) -> Any:
+    """The reply to the last of these pipelined requests, while another client is blocked."""
+    client: Any = redis.Redis(port=port, socket_timeout=PATIENCE_S)
+    client.flushall()
+    client.function_load(_LIBRARY, replace=True)
+    client.rpush("source", "x")
+    client.xgroup_create("s", "g", 0, mkstream=True)
+    waiting, sender = (client.connection_pool.get_connection() for _ in range(2))
+    waiting.send_command(*blocks.split())
+    eventually(lambda: client.info()["blocked_clients"] == 1, "the client is blocked")
+    client.set("barrier", 1)  # by its reply the blocked client is in its queue
+    sender.send_packed_command(sender.pack_commands(requests))
+    *_, last = (sender.read_response() for _ in requests)
+    assert last or waiting.read_response()
+    client.connection_pool.disconnect()
+    return last
+
+
+@pytest.fixture
+def port(server: TCPServer, node: PromptNode) -> int:
+    agree_on(node.store, PROGRAM.level)
+    return int(server.socket.getsockname()[1])
+
+
+@pytest.mark.parametrize(("blocks", "feeds", "takes"), _KINDS)
+def test_script_that_feeds_an_undeclared_key(
+    port: int, blocks: str, feeds: str, takes: str
+) -> None:
+    assert not _last_reply(port, blocks, [[*_SCRIPT, *feeds.split()], takes.split()])
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [[*_FUNCTION, "RPUSH", "q", "x"], ["LPOP", "q"]],
+        [["MULTI"], [*_SCRIPT, "RPUSH", "q", "x"], ["EXEC"], ["LPOP", "q"]],
+        [["RPUSH", "q", "x"], [*_SCRIPT, "LPOP", "q"]],
+        [["RENAME", "source", "q"], [*_FUNCTION, "LPOP", "q"]],
+        [
+            ["SELECT", "1"],
+            ["RPUSH", "q", "x"],
+            ["SELECT", "0"],
+            ["SWAPDB", "0", "1"],
+            ["LPOP", "q"],
+        ],
+    ],
+)
+def test_other_ways_to_an_undeclared_key(port: int, requests: list[list[str]]) -> None:
+    assert _last_reply(port, "BLPOP q 0", requests) is None
+
+
+def test_scripts_that_feed_nobody_still_share_an_entry(port: int, node: PromptNode) -> None:
+    counting = [[*_SCRIPT, "INCR", "undeclared"]] * 50
+
+    assert _last_reply(port, "BLPOP q 0", counting) == 50
+    assert len(node.entries) < 25
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_script_at_a_secondary_that_feeds_an_undeclared_key(trio: Cluster) -> None:
+    port = trio.address(trio.secondaries()[0]).port
+    for blocks, feeds, takes in _KINDS:
+        assert not _last_reply(port, blocks, [[*_SCRIPT, *feeds.split()], takes.split()])

@@ -1,0 +1,135 @@
+"""Random commands draw anew each time, also in scripts and transactions, and alike on every node."""
+
+from __future__ import annotations
+
+from queue import SimpleQueue
+
+import pytest
+
+from kvstore.access.users import default_user
+from kvstore.protocol.replies import Argv
+from kvstore.scripts.job import Job
+from kvstore.server.listener import TCPServer
+from kvstore.state.payload import PLAIN
+from kvstore.state.store import KeyValueStore
+from kvstore.state.transactions import Basis, encode_exec
+from kvstore.version import DRAWS_LEVEL, PROGRAM
+from tests.support.cluster import PATIENCE_S
+from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.states import NOW, write
+
+_MEMBERS = [b"m%d" % number for number in range(100)]
+# Pops a member and adds it again, 50 times. The calls that pop nothing are not in the log.
+_POPS = """
+local drawn = {}
+for i = 1, 50 do
+  redis.call('SPOP', 'missing')
+  redis.call('SPOP', 's', 0)
+  drawn[i] = redis.call('SPOP', 's')
+  redis.call('SADD', 's', 'new ' .. i .. ' ' .. ARGV[1])
+end
+return drawn
+"""
+
+
+def _pops_in_one_transaction(level: int) -> list[bytes]:
+    """The members that 50 SPOPs take from a set that is filled again after each."""
+    store = KeyValueStore()
+    agree_on(store, level)
+    commands: list[Argv] = [[b"SADD", b"s", *_MEMBERS], [b"SPOP", b"s"], [b"DEL", b"s"]]
+    replies = write(store, *encode_exec([(PLAIN, argv) for argv in commands * 50]))
+    assert isinstance(replies, list)
+    return replies[1::3]
+
+
+def test_spop_in_a_transaction_draws_anew_each_time() -> None:
+    assert len({*_pops_in_one_transaction(DRAWS_LEVEL)}) > 30
+
+
+def test_spop_at_level_7_draws_what_version_0_6_drew() -> None:
+    assert {*_pops_in_one_transaction(7)} == {b"m12"}
+
+
+def test_script_that_ran_before_the_level_rose_writes_nothing() -> None:
+    """It has seen the draws of the old level."""
+    store = KeyValueStore()
+    agree_on(store, 7)
+    write(store, b"SADD", b"s", *_MEMBERS)
+    entry = encode_exec([(PLAIN, [b"SPOP", b"s"])], basis=Basis(store.revision, NOW))
+    agree_on(store, DRAWS_LEVEL)
+
+    assert write(store, *entry) is None
+
+
+@pytest.mark.slow
+def test_spop_in_scripts_takes_from_the_store_what_it_returns(
+    server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    client = client_of(server)
+    client.sadd("s", *_MEMBERS)
+    client.function_load(
+        f"#!lua name=pops\nredis.register_function('pops', function(_, ARGV) {_POPS} end)"
+    )
+    drawn = []
+    for is_transaction in (False, True):
+        with client.pipeline(transaction=is_transaction) as pipeline:
+            pipeline.eval(_POPS, 0, f"a{is_transaction}").fcall("pops", 0, f"b{is_transaction}")
+            drawn += [member for members in pipeline.execute() for member in members]
+
+    assert len({*drawn}) == 200
+    assert not {*drawn} & {*client.smembers("s")}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call",
+    [
+        "local m = redis.call('SPOP', 's') redis.call('SADD', 's', m) return m",
+        "return redis.call('SRANDMEMBER', 's')",
+        "return redis.call('HRANDFIELD', 'h')",
+        "return redis.call('ZRANDMEMBER', 'z')",
+        "return redis.call('RANDOMKEY')",
+    ],
+)
+def test_random_command_draws_anew_in_a_script_and_in_a_pipeline_of_scripts(
+    server: TCPServer, node: PromptNode, call: str
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    client = client_of(server)
+    client.sadd("s", *_MEMBERS)
+    client.hset("h", mapping=dict.fromkeys(_MEMBERS, 1))
+    client.zadd("z", dict.fromkeys(_MEMBERS, 1))
+    client.mset(dict.fromkeys(_MEMBERS, 1))
+    loop = f"local function f() {call} end local t = {{}} for i = 1, 100 do t[i] = f() end return t"
+
+    with client.pipeline(transaction=False) as pipeline:
+        for _ in range(100):
+            pipeline.eval(call, 0)
+        assert len({*pipeline.execute()}) > 35  # 63 on average
+    assert len({*client.eval(loop, 0)}) > 35
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("read", ["redis.call('SCAN', 0)", "redis.call('RANDOMKEY')"])
+def test_spop_after_a_script_that_met_an_expired_key_removes_what_it_returns(
+    server: TCPServer, node: PromptNode, read: str
+) -> None:
+    """The first script deletes the key in its process, and takes no revision in the store."""
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"SADD", b"s", *_MEMBERS, stamp_ms=0)
+    write(node.store, b"SET", b"expired", b"1", b"PX", b"1", stamp_ms=0)
+    ends: SimpleQueue[object] = SimpleQueue()
+    runs = [
+        [(PLAIN, [b"EVAL", code.encode(), b"0"])]
+        for code in (read, "return redis.call('SPOP', 's', 99)")
+    ]
+
+    server.service.scripts.submit(
+        [Job(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"") for run in runs]
+    )
+    _, popped = (ends.get(timeout=PATIENCE_S) for _ in runs)
+
+    assert isinstance(popped, list)
+    (left,) = client_of(server).smembers("s")
+    assert left not in popped[0].data.split()
