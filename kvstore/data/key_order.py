@@ -13,11 +13,11 @@ entry of the log does.
 from __future__ import annotations
 
 from collections.abc import Collection
-from itertools import count
 from typing import Final
 from zlib import crc32
 
 _POSITION_BITS: Final = 32
+POSITIONS: Final = 2**_POSITION_BITS
 _BUCKET_KEYS: Final = 16  # or fewer, on average
 _CHANGES_MIN: Final = 1000
 PAGE_BYTES_MAX: Final = 1 << 20
@@ -34,7 +34,6 @@ class KeyOrder:
         self._unsorted = list(keys)
         # To make a new order costs as much as so many changes, and lets go of the deleted keys.
         self._changes_left = max(_CHANGES_MIN, len(keys) // 2)
-        self._draws = count()
 
     def touch(self, key: bytes) -> bool:
         """A key was created or deleted. False: drop this order, it has grown too old."""
@@ -66,7 +65,3 @@ class KeyOrder:
             size_bytes += sum(map(len, self._buckets[number]))
             number += 1
         return found, (number << self._shift if number < len(self._buckets) else 0)
-
-    def draw(self, seed: int) -> int:
-        """Some position, another one for each call."""
-        return crc32(b"%d %d" % (seed, next(self._draws)))

@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from kvstore.data.chance import Chance
 from kvstore.data.declare import Commands
 from kvstore.data.encodings import encoding_of
+from kvstore.data.key_order import POSITIONS
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.scans import parse_cursor, parse_scan_options
 from kvstore.data.value_types import Value, type_of
@@ -93,14 +95,13 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
 @commands.read("RANDOMKEY", "1.0.0 sorted")
 def randomkey(keys: Keyspace) -> Reply:
     """Returns a random key, or null."""
-    order = keys.order()
-    chance = order.draw(keys.moment.now_ms)
-    for position in (chance, 0):
+    order, chance = keys.order(), Chance.of_read(keys.moment)
+    for position in (chance.below(POSITIONS), 0):
         while True:
             page, position = order.page(position, 1)
             keys.report_expired(page)
             if alive := [key for key in page if keys.is_alive(key)]:
-                return alive[chance % len(alive)]
+                return alive[chance.below(len(alive))]
             if not position:
                 break
     return None
@@ -337,25 +338,6 @@ def delete(keys: Keyspace, names: Argv) -> Reply:
             keys.delete(key)
             count += 1
     return count
-
-
-def parse_delex(argv: Argv) -> bytes | None:
-    """The value that the key must have; None: any. Raises BadRequestError."""
-    if len(argv) == 2:
-        return None
-    if len(argv) != 4 or argv[2].upper() != b"IFEQ":
-        raise syntax_error()
-    return argv[3]
-
-
-@commands.write("DELEX key [IFEQ value]", "8.4.0 fast frees: RW access delete", parse_delex)
-def delex(keys: Keyspace, key: bytes, expected: bytes | None) -> Reply:
-    """Deletes a key if it has this value. Returns 1 or 0."""
-    value = keys.get(key)
-    if value is None or (expected is not None and expected != keys.whole(value)):
-        return 0
-    keys.delete(key)
-    return 1
 
 
 def check_flush(argv: Argv) -> None:

@@ -9,6 +9,7 @@ import decimal
 from collections.abc import Set
 from typing import Final, NamedTuple
 
+from kvstore.data.conditions import CONDITIONS, NEW_CONDITIONS, Condition, digest_of
 from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.long_strings import (
@@ -19,7 +20,7 @@ from kvstore.data.long_strings import (
     require_length,
     save_string,
 )
-from kvstore.data.value_types import Value, WrongTypeError
+from kvstore.data.value_types import LONG_STRING, WrongTypeError, type_of
 from kvstore.errors import BadRequestError, MismatchError, TooLargeError
 from kvstore.protocol.arguments import (
     DECIMAL_DIGITS_MAX,
@@ -38,6 +39,7 @@ from kvstore.protocol.arguments import (
     wrong_arity,
 )
 from kvstore.protocol.replies import OK, Argv, Reply, reply_size_bytes
+from kvstore.version import CONDITIONS_LEVEL
 
 commands: Final = Commands("string")
 
@@ -83,6 +85,20 @@ def strlen(keys: Keyspace, key: bytes) -> Reply:
     return len(find_string(keys, key) or b"")
 
 
+_DIGESTED_BYTES: Final = 16  # that take as long to hash as one element takes to read
+
+
+# Unlike other reads it has a level: transactions put their reads into the log.
+@commands.read("DIGEST key", "8.4.0 fast: RO access", level=CONDITIONS_LEVEL)
+def digest(keys: Keyspace, key: bytes) -> Reply:
+    """Returns a hash of a value, for the conditions IFDEQ and IFDNE; or null."""
+    value = find_string(keys, key)
+    if value is None:
+        return None
+    keys.blocks.require_few(len(value) // _DIGESTED_BYTES)
+    return digest_of(value[:])
+
+
 @commands.read("GETRANGE key start end", "2.4.0")
 @commands.read("SUBSTR key start end", "1.0.0")
 def getrange(keys: Keyspace, key: bytes, start: bytes, end: bytes) -> Reply:
@@ -108,7 +124,7 @@ class SetOptions(NamedTuple):
 
     if_missing: bool = False  # NX
     if_exists: bool = False  # XX
-    if_equal: bytes | None = None  # IFEQ
+    condition: Condition | None = None
     get: bool = False
     keep_ttl: bool = False
     expiry: Expiry | None = None
@@ -128,18 +144,25 @@ def parse_set(argv: Argv) -> SetOptions:
 
 
 _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
-_SET_VALUED: Final = EXPIRY_OPTIONS | {b"IFEQ"}
+_SET_VALUED: Final = EXPIRY_OPTIONS | CONDITIONS
 
 
 def _is_blind(argv: Argv) -> bool:
     options = parse_set(argv)
-    return not (options.if_missing or options.if_exists or options.get) and options.if_equal is None
+    return not (options.if_missing or options.if_exists or options.get or options.condition)
 
 
 def set_reads(argv: Argv) -> bool:
-    """Whether the reply to a SET tells something of the old value."""
-    options = options_of(argv[3:], dict.fromkeys(_SET_VALUED, 1))
-    return any(option in (b"GET", b"IFEQ") for option, _ in options)
+    """Whether a SET needs read permission. As in Redis and Valkey, a condition does not."""
+    return b"GET" in _option_names(argv)
+
+
+def _option_names(argv: Argv) -> set[bytes]:
+    return {option for option, _ in options_of(argv[3:], dict.fromkeys(_SET_VALUED, 1))}
+
+
+def _level_of_set(argv: Argv) -> int:
+    return CONDITIONS_LEVEL if _option_names(argv) & NEW_CONDITIONS else 1
 
 
 def split_options(
@@ -162,8 +185,8 @@ def split_options(
 
 
 def _set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) -> SetOptions:
-    if_equal = values.pop(b"IFEQ", None)
-    conditions = (b"NX" in flags) + (b"XX" in flags) + (if_equal is not None)
+    comparisons = [Condition(name, values.pop(name)) for name in values.keys() & CONDITIONS]
+    conditions = (b"NX" in flags) + (b"XX" in flags) + len(comparisons)
     # The rest of ``values`` says when the key expires.
     if conditions > 1 or len(values) + (b"KEEPTTL" in flags) > 1:
         raise syntax_error()
@@ -173,22 +196,20 @@ def _set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) 
     return SetOptions(
         if_missing=b"NX" in flags,
         if_exists=b"XX" in flags,
-        if_equal=if_equal,
+        condition=comparisons[0] if comparisons else None,
         get=b"GET" in flags,
         keep_ttl=b"KEEPTTL" in flags,
         expiry=expiry,
     )
 
 
-def _holds(keys: Keyspace, value: Value | None, expected: bytes) -> bool:
-    return value is not None and keys.whole(value) == expected
-
-
 @commands.write(
-    "SET key value [NX|XX|IFEQ old] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
+    "SET key value [NX|XX|IFEQ old|IFNE old|IFDEQ digest|IFDNE digest] [GET] "
+    "[EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
     "1.0.0 plain",
     parse_set,
     is_blind=_is_blind,
+    level_of=_level_of_set,
     line_help=("SET key value...", "Sets a key to the rest of the line. Removes its expiry."),
     line_rest=2,
 )
@@ -203,7 +224,7 @@ def set_(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> Reply
     if (
         (options.if_missing and old_value is not None)
         or (options.if_exists and old_value is None)
-        or (options.if_equal is not None and not _holds(keys, old_value, options.if_equal))
+        or (options.condition is not None and not options.condition.holds(keys, old_value))
     ):
         return as_reply(keys, old_value) if options.get else None
     reply = as_reply(keys, old_value) if options.get else OK
@@ -362,6 +383,48 @@ def getdel(keys: Keyspace, key: bytes) -> Reply:
     if old_value is not None:
         keys.delete(key)
     return old_value
+
+
+def parse_delex(argv: Argv) -> Condition | None:
+    """The condition of DELEX, if it has one. Raises BadRequestError."""
+    if len(argv) == 2:
+        return None
+    if len(argv) != 4:
+        raise wrong_arity("delex")
+    if argv[2].upper() not in CONDITIONS:
+        raise BadRequestError("Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
+    return Condition(argv[2].upper(), argv[3])
+
+
+def _level_of_delex(argv: Argv) -> int:
+    return CONDITIONS_LEVEL if len(argv) > 2 and argv[2].upper() in NEW_CONDITIONS else 1
+
+
+@commands.write(
+    "DELEX key [IFEQ value|IFNE value|IFDEQ digest|IFDNE digest]",
+    "8.4.0 fast frees: RW delete",
+    parse_delex,
+    level_of=_level_of_delex,
+)
+def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
+    """Deletes a key if the condition holds. Returns 1 or 0."""
+    value = keys.get(key)
+    if value is None:
+        return 0
+    is_string = isinstance(value, bytes) or type_of(value) is LONG_STRING
+    # IFEQ answers WRONGTYPE instead, as it has since it was released.
+    if condition and condition.name in NEW_CONDITIONS and not is_string:
+        raise BadRequestError("Key should be of string type if conditions are specified")
+    if condition and not condition.holds(keys, value):
+        return 0
+    keys.delete(key)
+    return 1
+
+
+@commands.write("DELIFEQ key value", "9.0.0 fast frees: RM delete", level=CONDITIONS_LEVEL)
+def delifeq(keys: Keyspace, key: bytes, value: bytes) -> Reply:
+    """The same as DELEX key IFEQ value, in Valkey's spelling."""
+    return delex(keys, key, Condition(b"IFEQ", value))
 
 
 def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:

@@ -1,0 +1,88 @@
+"""The conditions of SET and DELEX, DIGEST and DELIFEQ. ``tests/differential/newer.py`` has Redis' replies."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.access.command_rules import categories_of
+from kvstore.commands.dispatch import is_blind
+from kvstore.commands.registry import COMMANDS, required_level
+from kvstore.data.value_types import WrongTypeError
+from kvstore.protocol.replies import OK, Later
+from kvstore.server.listener import TCPServer
+from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.states import NOW, read_one, write, write_lines
+
+
+@pytest.mark.parametrize(
+    ("line", "level"),
+    [
+        ("SET k v IFEQ IFNE", 1),
+        ("SET IFNE IFNE GET", 1),
+        ("DELEX k IFEQ IFNE", 1),
+        ("SET k v EX 5 ifne old", 8),
+        ("SET k v IFDEQ digest", 8),
+        ("DELEX k IFDNE digest", 8),
+        ("DELIFEQ k v", 8),
+        ("DIGEST k", 8),
+    ],
+)
+def test_only_new_conditions_need_the_new_level(line: str, level: int) -> None:
+    assert required_level(line.encode().split()) == level
+
+
+def test_set_with_a_condition_is_not_answered_before_it_is_applied() -> None:
+    assert not is_blind(b"SET k v IFNE old".split())
+
+
+def test_delifeq_deletes_only_an_equal_string() -> None:
+    """Source: Valkey 9.1."""
+    store = new_store()
+    write_lines(store, "SET k 1", "RPUSH list 1")
+
+    assert [write(store, b"DELIFEQ", b"k", value) for value in (b"2", b"1", b"1")] == [0, 1, 0]
+    assert isinstance(write(store, b"DELIFEQ", b"list", b"1"), WrongTypeError)
+
+
+def test_digest_of_a_long_string_is_computed_while_others_are_served() -> None:
+    store = new_store()
+    write(store, b"SET", b"k", bytes(200_000))
+
+    reply = read_one(store, [b"DIGEST", b"k"], NOW)
+
+    assert isinstance(reply, Later)
+    digest = reply.make()
+    assert isinstance(digest, bytes)
+    assert write(store, b"SET", b"k", b"short", b"IFDEQ", digest) == OK
+
+
+@pytest.mark.parametrize("name", ["DELEX", "DELIFEQ"])
+def test_conditional_deletion_is_a_string_command(name: str) -> None:
+    """Source: ACL CAT of Redis 8.8 and Valkey 9.1."""
+    assert categories_of(COMMANDS[name]) == {"string", "write", "fast"}
+
+
+@pytest.mark.slow
+def test_script_cannot_call_digest_until_all_nodes_know_it(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """A read that meets an expired key goes into the log."""
+    agree_on(node.store, 7)
+
+    with pytest.raises(Exception, match="not all members know"):
+        client_of(server).eval("return redis.call('DIGEST', 'k')", 0)
+
+
+@pytest.mark.xfail(strict=True, reason="admission checks the level of writes only")
+def test_transaction_cannot_log_digest_until_all_nodes_know_it(
+    server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, 7)
+
+    transaction: Any = client_of(server).pipeline()
+
+    with pytest.raises(Exception, match="level"):
+        transaction.set("k", 1).execute_command("DIGEST", "k").execute()
