@@ -11,18 +11,20 @@ is no part of the state (``kvstore/feeds/blocked_clients.py``).
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from contextlib import suppress
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.block_list import BlockList
-from kvstore.data.consumer_groups import find_group
+from kvstore.data.consumer_groups import Group, find_group
 from kvstore.data.group_commands import NoGroupError
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.sorted_sets import find
 from kvstore.data.stream_ids import format_id
-from kvstore.data.streams import ReadOptions, Stream, id_before, parse_xread
-from kvstore.data.value_types import LIST, SORTED_SET, STREAM, ValueType, type_of
+from kvstore.data.stream_state import Stream
+from kvstore.data.streams import ReadOptions, id_before, parse_xread
+from kvstore.data.value_types import LIST, SORTED_SET, STREAM, ValueType, WrongTypeError, type_of
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
 
@@ -46,6 +48,7 @@ class Queue(NamedTuple):
     kind: ValueType
     group: bytes | None = None  # whose new entries
     after: bytes = b""  # entries with a higher id than this
+    claim_ms: int | None = None  # also the group's pending entries that are this idle
 
 
 # By key: the queue, and the request that takes what has come there.
@@ -117,7 +120,7 @@ def _queues(keys: Keyspace, options: ReadOptions) -> Iterator[tuple[bytes, Queue
     """What a reader wants of each stream. Raises WrongTypeError."""
     for key, text in options.streams:
         if options.group is not None:
-            yield key, Queue(STREAM, options.group)
+            yield key, Queue(STREAM, options.group, claim_ms=options.claim_ms)
         else:  # $ is the last id as it is now
             yield key, Queue(STREAM, after=format_id(id_before(Stream(keys, key), text)))
 
@@ -142,4 +145,25 @@ def count(keys: Keyspace, key: bytes, queue: Queue, coming: int = 0) -> int:
     group = find_group(stream, queue.group)
     if group is None:
         raise NoGroupError("the consumer group this client was blocked on no longer exists")
-    return sum(1 for _ in islice(stream.entries.after(group.last_id), ENTRIES_MAX))
+    new_count = sum(1 for _ in islice(stream.entries.after(group.last_id), ENTRIES_MAX))
+    if queue.claim_ms is None:
+        return new_count
+    if group.sequence is None:
+        return new_count + 1  # the first request builds the idle index
+    waits_ms = islice(_claim_waits_ms(stream, group, queue.claim_ms), ENTRIES_MAX)
+    return new_count + sum(1 for _ in takewhile(lambda wait_ms: wait_ms <= 0, waits_ms))
+
+
+def claim_wait_ms(keys: Keyspace, key: bytes, queue: Queue) -> int | None:
+    """In how many milliseconds a pending entry is idle enough for a queue; None: there is none."""
+    if queue.claim_ms is None or queue.group is None:
+        return None
+    with suppress(WrongTypeError):
+        stream = Stream(keys, key)
+        if group := find_group(stream, queue.group):
+            return next(_claim_waits_ms(stream, group, queue.claim_ms), None)
+    return None
+
+
+def _claim_waits_ms(stream: Stream, group: Group, claim_ms: int) -> Iterator[int]:
+    return (claim_ms - max(stream.now_ms - since_ms, 0) for _, since_ms in group.by_idle_time())

@@ -32,6 +32,7 @@ from kvstore.data import (
     sorted_set_members,
     sorted_set_ranges,
     sorted_set_unions,
+    stream_acks,
     stream_info,
     streams,
     strings,
@@ -48,7 +49,7 @@ from kvstore.protocol.request_checks import SESSION_WORDS, check_eval
 _MODULES: Final = (
     *(strings, whole_values, increx, lcs, bits, keys, dump, sort, hashes, lists, sets),
     *(sorted_set_members, sorted_set_ranges, sorted_set_unions, geo, hyperloglog),
-    *(streams, group_commands, stream_info),
+    *(streams, group_commands, stream_acks, stream_info),
 )
 DECLARED: Final = tuple(each for module in _MODULES for each in module.commands.declared)
 TABLE: Final = (*(row for row, _ in DECLARED), *server_table.TABLE)

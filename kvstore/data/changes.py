@@ -89,6 +89,8 @@ class Touched:
         self.expired: list[tuple[int, bytes]] = []
         # The fields that were removed from hashes because they have expired.
         self.expired_fields: dict[tuple[int, bytes], list[bytes]] = {}
+        # The ids of the entries that XADD or XTRIM has removed under DELREF or ACKED.
+        self.trimmed_ids: Sequence[int] = ()
 
     def __bool__(self) -> bool:
         return bool(self.keys or self.emptied)
@@ -98,6 +100,7 @@ class Touched:
         self.emptied.clear()
         self.expired.clear()
         self.expired_fields.clear()
+        self.trimmed_ids = ()
 
 
 class Changes(Generic[_K]):
@@ -153,6 +156,11 @@ class Changes(Generic[_K]):
             assert isinstance(key, bytes)
             self.touched.keys[self.database, key] = None
         self.wake(key)
+
+    def note_trimmed(self, ids: Sequence[int]) -> None:
+        """Tell followers which entries of a stream were trimmed, where its length does not show it."""
+        if self.touched is not None:
+            self.touched.trimmed_ids = ids
 
     def wake(self, key: _K) -> None:
         """What ``key`` holds is about to change, if clients wait for that."""

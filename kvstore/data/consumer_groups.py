@@ -5,6 +5,12 @@
     n, number                       the name of the group or the consumer
     p, group, id                    a pending entry: its consumer, when and how often it was delivered
     o, consumer, id                 the same entry, among those of its consumer
+    t, group, time, sequence        the id of the same entry, in the order of deliveries
+
+The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A group
+gets it with its first CLAIM or XNACK, so other groups do not pay for it. From then on its ``g`` row also
+has the last sequence number, and each ``p`` row its own. An entry that XNACK has released belongs to
+NO_CONSUMER, and was delivered at time 0.
 
 Groups and consumers are numbered, as a million pending entries name them. How many there are of
 anything follows from ranks, so nothing is counted. ``kvstore/data/group_commands.py`` has the commands.
@@ -24,13 +30,16 @@ from typing import Final, NamedTuple
 from kvstore.data.block_map import BlockMap
 from kvstore.data.moment import Moment
 from kvstore.data.stream_ids import ID_MAX, pack_id, pack_int, unpack_id, unpack_ints
-from kvstore.data.streams import Stream
+from kvstore.data.stream_state import Stream
 
 _GROUP: Final = b"g"
 _CONSUMER: Final = b"c"
 _NUMBER: Final = b"n"
 _PENDING: Final = b"p"
 _OWNED: Final = b"o"
+_IDLE: Final = b"t"
+
+NO_CONSUMER: Final = 0  # the numbers of consumers begin at 1
 
 # In a row, this number is the beginning of cluster time. Smaller times are Unix time, which RESTORE sets
 # to any number of 64 bits.
@@ -65,11 +74,14 @@ class Group:
     number: int
     last_id: int  # that was delivered
     read_count: int | None  # of entries from the first there ever was to ``last_id``; None: unknown
+    sequence: int | None = None  # of the last delivery; None: the group has no idle index
 
     def save(self) -> None:
-        """Keep ``last_id`` and ``read_count``."""
+        """Keep ``last_id``, ``read_count`` and ``sequence``."""
         count = 0 if self.read_count is None else self.read_count + 1
         value = pack_int(self.number) + pack_id(self.last_id) + pack_int(count)
+        if self.sequence is not None:
+            value += pack_int(self.sequence)
         self.rows.put(_GROUP + self.name, value)
 
     def destroy(self) -> None:
@@ -79,6 +91,7 @@ class Group:
             self.rows.remove(_NUMBER + pack_int(consumer.number))
         _delete(self.rows, _CONSUMER, self.number)
         _delete(self.rows, _PENDING, self.number)
+        _delete(self.rows, _IDLE, self.number)
         self.rows.remove(_NUMBER + pack_int(self.number))
         self.rows.remove(_GROUP + self.name)
 
@@ -115,7 +128,9 @@ class Group:
 
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove a consumer and its pending entries; how many those were."""
-        count = self.acknowledge([pending.id for pending in self.owned(consumer.number)])
+        count = self.acknowledge(
+            [number for number, _ in self._ids(_OWNED + pack_int(consumer.number))]
+        )
         self.rows.remove(_NUMBER + pack_int(consumer.number))
         self.rows.remove(self._consumer_row(consumer.name))
         return count
@@ -137,7 +152,9 @@ class Group:
             assert pending is not None, "a consumer owns an entry that is not pending"
             yield pending
 
-    def _ids(self, prefix: bytes, first: int, last: int) -> Iterator[tuple[int, bytes]]:
+    def _ids(
+        self, prefix: bytes, first: int = 0, last: int = ID_MAX
+    ) -> Iterator[tuple[int, bytes]]:
         for name, value in self.rows.pairs(prefix + pack_id(first), prefix + pack_id(last) + b"\0"):
             yield unpack_id(name[len(prefix) :]), value
 
@@ -167,7 +184,7 @@ class Group:
         return [self._pending(unpack_id(row[len(prefix) :]), value) for row, value in found.items()]
 
     def _pending(self, number: int, value: bytes) -> Pending:
-        consumer, time, deliveries = unpack_ints(value)
+        consumer, time, deliveries, *_ = unpack_ints(value)
         return Pending(number, consumer, self._unix_ms(time), deliveries)
 
     def deliver(self, delivered: Sequence[Pending], former: Iterable[Pending]) -> None:
@@ -180,9 +197,21 @@ class Group:
         rows: dict[bytes, bytes] = {}
         for number, consumer, delivered_ms, deliveries in delivered:
             name, owner = pack_id(number), pack_int(consumer)
-            rows[prefix + name] = owner + self._pack_time(delivered_ms) + pack_int(deliveries)
-            rows[_OWNED + owner + name] = b""
-        self.rows.exchange_all(rows)
+            time = pack_int(0) if consumer == NO_CONSUMER else self._pack_time(delivered_ms)
+            rows[prefix + name] = owner + time + pack_int(deliveries)
+            if consumer != NO_CONSUMER:
+                rows[_OWNED + owner + name] = b""
+        if self.sequence is None:
+            self.rows.exchange_all(rows)
+            return
+        for number in dict.fromkeys(pending.id for pending in delivered):
+            self.sequence += 1
+            name = pack_id(number)
+            rows[prefix + name] += pack_int(self.sequence)
+            rows[self._idle_row(rows[prefix + name])] = name
+        replaced = self.rows.exchange_all(rows)
+        self._unindex(value for row, value in replaced.items() if row.startswith(prefix))
+        self.save()
 
     def acknowledge(self, numbers: Iterable[int]) -> int:
         """Forget these pending entries; how many there were."""
@@ -195,10 +224,40 @@ class Group:
                 for row, value in found.items()
             ]
         )
+        if self.sequence is not None:
+            self._unindex(found.values())
         return len(found)
 
     def _pending_row(self, number: int) -> bytes:
         return _PENDING + pack_int(self.number) + pack_id(number)
+
+    # ---- The idle index ------------------------------------------------------------------------
+
+    def build_idle_index(self) -> bool:
+        """Give the group its idle index. Returns False if it has one already."""
+        if self.sequence is not None:
+            return False
+        self.sequence = 0
+        self.deliver([*self.pending()], ())
+        return True
+
+    def by_idle_time(self) -> Iterator[tuple[int, int]]:
+        """The id and delivery time of each entry in the idle index, the longest idle first."""
+        for row, name in self.rows.pairs(*_range(_IDLE, self.number)):
+            _, time, _ = unpack_ints(row[len(_IDLE) :])
+            yield unpack_id(name), self._unix_ms(time)
+
+    def stop_offering(self, numbers: Iterable[int]) -> None:
+        """Take pending entries out of the idle index, because the stream has them no longer."""
+        self._unindex(self.rows.get_all(map(self._pending_row, numbers)).values())
+
+    def _unindex(self, values: Iterable[bytes]) -> None:
+        self.rows.remove_all([*map(self._idle_row, values)])
+
+    def _idle_row(self, value: bytes) -> bytes:
+        """The name of the ``t`` row for the value of a ``p`` row."""
+        _, time, _, *sequence = unpack_ints(value)
+        return _IDLE + b"".join(map(pack_int, (self.number, time, *sequence)))
 
     # ---- Times ---------------------------------------------------------------------------------
 
@@ -240,10 +299,10 @@ def all_groups(stream: Stream) -> list[Group]:
 
 
 def _group(stream: Stream, name: bytes, value: bytes) -> Group:
-    number, time, sequence, count = unpack_ints(value)
+    number, time, sequence, count, *index = unpack_ints(value)
     last_id = unpack_id(pack_int(time) + pack_int(sequence))
     read_count = count - 1 if count else None
-    return Group(stream.groups, stream.moment, name, number, last_id, read_count)
+    return Group(stream.groups, stream.moment, name, number, last_id, read_count, *index)
 
 
 def _new_number(rows: BlockMap, name: bytes) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from kvstore.data import consumer_groups, rdb, value_types
 from kvstore.data.block_list import BlockList
 from kvstore.data.block_map import BlockMap, Pair
+from kvstore.data.consumer_groups import NO_CONSUMER
 from kvstore.data.expiring_fields import ExpiringFields
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.moment import Moment
@@ -21,9 +22,10 @@ from kvstore.data.rdb import (
 )
 from kvstore.data.sorted_sets import SortedSet
 from kvstore.data.stream_ids import ID_MAX
-from kvstore.data.streams import Stream
+from kvstore.data.stream_state import Stream
 from kvstore.data.value_types import Value, ValueType, pack, type_of, unpack
 from kvstore.protocol.arguments import Expiry
+from kvstore.version import STREAM_CLAIMS_LEVEL
 
 
 def read_content(keys: Keyspace, value: Value) -> Content:
@@ -120,14 +122,19 @@ def _read_stream(stream: Stream) -> StreamValue:
 def _read_group(group: consumer_groups.Group) -> rdb.Group:
     consumers = [*group.consumers()]
     names = {consumer.number: consumer.name for consumer in consumers}
+    seen = {consumer.name: consumer.seen_ms for consumer in consumers}
+    pending = [*group.pending()]
+    if any(each.consumer == NO_CONSUMER for each in pending):  # Redis 7.0 needs an owner
+        names[NO_CONSUMER] = rdb.NOBODY
+        seen.setdefault(rdb.NOBODY, 0)
     return rdb.Group(
         group.name,
         group.last_id,
         group.read_count,
-        {consumer.name: consumer.seen_ms for consumer in consumers},
+        seen,
         [
             rdb.Pending(each.id, each.delivered_ms, each.deliveries, names[each.consumer])
-            for each in group.pending()
+            for each in pending
         ],
     )
 
@@ -140,7 +147,11 @@ def _written_stream(keys: Keyspace, content: StreamValue) -> Stream:
     stream.added_count = content.entries_added
     for name, last_id, read_count, consumers, pending in content.groups:
         group = consumer_groups.create_group(stream, name, last_id, read_count)
-        numbers = {its_name: group.see(its_name, ms)[0] for its_name, ms in consumers.items()}
+        has_released = consumers.get(rdb.NOBODY) == 0 and keys.moment.level >= STREAM_CLAIMS_LEVEL
+        numbers = {
+            its_name: NO_CONSUMER if has_released and not its_name else group.see(its_name, ms)[0]
+            for its_name, ms in consumers.items()
+        }
         group.deliver(
             [
                 consumer_groups.Pending(

@@ -111,7 +111,7 @@ class Commands:
         return declare
 
 
-_USES: Final = re.compile(r"(RO|RW|OW|RM)( access)?( insert| update| delete)?")
+_USES: Final = re.compile(r"(RO|RW|OW|RM)( access)?( insert| update)?( delete)?")
 _VERSION: Final = re.compile(r"(kv-)?[0-9.]+")
 
 

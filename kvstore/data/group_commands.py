@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from kvstore.data.consumer_groups import (
+    NO_CONSUMER,
     EntryCounts,
     Group,
     Pending,
@@ -26,7 +27,15 @@ from kvstore.data.stream_ids import (
     parse_range,
     parse_start,
 )
-from kvstore.data.streams import ReadOptions, Stream, as_reply, block_ms, parse_xread, streams_of
+from kvstore.data.stream_state import Stream
+from kvstore.data.streams import (
+    ReadOptions,
+    as_reply,
+    block_ms,
+    level_of_xreadgroup,
+    parse_xread,
+    streams_of,
+)
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     INT64_MAX,
@@ -37,6 +46,7 @@ from kvstore.protocol.arguments import (
     wrong_subcommand,
 )
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply, SimpleString
+from kvstore.version import STREAM_CLAIMS_LEVEL
 
 commands: Final = Commands("stream", level=6)
 
@@ -63,7 +73,7 @@ class GroupExistsError(BadRequestError):
         super().__init__("Consumer Group name already exists")
 
 
-def _open(keys: Keyspace, key: bytes, name: bytes, where: str = "") -> tuple[Stream, Group]:
+def open_group(keys: Keyspace, key: bytes, name: bytes, where: str = "") -> tuple[Stream, Group]:
     """A stream and its group. Raises WrongTypeError and NoGroupError."""
     stream = Stream(keys, key)
     group = find_group(stream, name)
@@ -236,27 +246,31 @@ def _parse_after(text: bytes) -> int:
 
 
 @commands.write(
-    "XREADGROUP GROUP group consumer [COUNT count] [BLOCK timeout-ms] [NOACK] STREAMS key [key "
-    "...] id [id ...]",
+    "XREADGROUP GROUP group consumer [COUNT count] [BLOCK timeout-ms] [CLAIM idle-ms] [NOACK] "
+    "STREAMS key [key ...] id [id ...]",
     "5.0.0 frees: RO access",
     parse_xreadgroup,
     more_keys=streams_of,
     wait_ms=block_ms,
+    level_of=level_of_xreadgroup,
 )
 def xreadgroup(keys: Keyspace, options: ReadOptions) -> Reply:
-    """Returns entries for a consumer of a group. The id > asks for new ones.
+    """Returns entries for a consumer of a group. The id > asks for new ones, and with CLAIM for idle ones too.
 
     It does not wait, as within MULTI.
     """
     assert options.group is not None
     where = " in XREADGROUP with GROUP option"
-    opened = {key: _open(keys, key, options.group, where) for key, _ in options.streams}
+    opened = {key: open_group(keys, key, options.group, where) for key, _ in options.streams}
     found = MapReply()
     for key, text in options.streams:  # a key may come again
         stream, group = opened[key]
         number = _parse_after(text)
         if number < ID_MAX:
             found.append((key, _read_own(stream, group, options, number)))
+        elif options.claim_ms is not None:
+            if claimed := _read_with_claim(stream, group, options, options.claim_ms):
+                found.append((key, claimed))
         elif entries := [*islice(stream.entries.after(group.last_id), options.count)]:
             _read_new(stream, group, options, entries)
             found.append((key, as_reply(entries)))
@@ -277,13 +291,57 @@ def _read_new(stream: Stream, group: Group, options: ReadOptions, entries: Itera
     stream.save(event)
 
 
+def _read_with_claim(
+    stream: Stream, group: Group, options: ReadOptions, idle_ms_min: int
+) -> list[Reply]:
+    """Give idle pending entries to a consumer, then new ones. Each has its idle time and delivery count."""
+    is_indexed_now = group.build_idle_index()
+    entries: dict[int, Entry] = {}
+    deleted = []
+    for number, delivered_ms in group.by_idle_time():
+        if len(entries) == options.count or max(stream.now_ms - delivered_ms, 0) < idle_ms_min:
+            break
+        if entry := stream.entries.find(number):
+            entries[number] = entry
+        else:
+            deleted.append(number)
+    group.stop_offering(deleted)  # as in Redis, they stay pending
+    pending = {each.id: each for each in group.find_all(entries)}
+    former = [pending[number] for number in entries]
+    event = ""
+    if former:
+        consumer, event = _see(stream, group, options.consumer)
+        claimed = [
+            Pending(each.id, consumer, stream.now_ms, _next_count(stream, each)) for each in former
+        ]
+        group.deliver(claimed, former)
+    if former or deleted or is_indexed_now:
+        stream.save(event)
+    count = options.count and options.count - len(former)
+    if new := [*islice(stream.entries.after(group.last_id), count)]:
+        _read_new(stream, group, options, new)
+    found: list[Reply] = [
+        [format_id(number), entries[number][1], max(stream.now_ms - delivered_ms, 0), deliveries]
+        for number, _, delivered_ms, deliveries in former
+    ]
+    for number, words in new:
+        found.append([format_id(number), words, 0, 0])
+    return found
+
+
+def _next_count(stream: Stream, pending: Pending) -> int:
+    """The delivery count of an entry that is delivered again. XNACK FATAL has set the highest."""
+    is_highest = pending.deliveries == INT64_MAX and stream.moment.level >= STREAM_CLAIMS_LEVEL
+    return pending.deliveries + (not is_highest)
+
+
 def _read_own(stream: Stream, group: Group, options: ReadOptions, after: int) -> list[Reply]:
     """The pending entries of a consumer, which are delivered once more."""
     consumer, event = _see(stream, group, options.consumer)
     owned = [*islice(group.owned(consumer, after + 1), options.count)]
     entries = [(pending, stream.entries.find(pending.id)) for pending in owned]
     again = [
-        pending._replace(delivered_ms=stream.now_ms, deliveries=pending.deliveries + 1)
+        pending._replace(delivered_ms=stream.now_ms, deliveries=_next_count(stream, pending))
         for pending, entry in entries
         if entry
     ]
@@ -317,7 +375,7 @@ def xack(keys: Keyspace, key: bytes, group: bytes, numbers: list[int]) -> Reply:
 def xpending(keys: Keyspace, argv: Argv) -> Reply:
     """Shows the entries that were delivered to a group's consumers, and not acknowledged yet."""
     if len(argv) == 3:
-        return _summary(_open(keys, argv[1], argv[2])[1])
+        return _summary(open_group(keys, argv[1], argv[2])[1])
     if not 6 <= len(argv) <= 9:
         raise syntax_error()
     rest, idle_ms = argv[3:], 0
@@ -328,7 +386,7 @@ def xpending(keys: Keyspace, argv: Argv) -> Reply:
         rest = rest[2:]
     count = max(parse_int(rest[2]), 0)
     first, last = parse_range(rest[0], rest[1])
-    stream, group = _open(keys, argv[1], argv[2])
+    stream, group = open_group(keys, argv[1], argv[2])
     found = group.pending(first, last)
     if len(rest) > 3:
         consumer = group.consumer(rest[3])
@@ -336,12 +394,16 @@ def xpending(keys: Keyspace, argv: Argv) -> Reply:
             return []
         found = group.owned(consumer.number, first, last)
     now_ms, name_of = stream.now_ms, cache(group.name_of)
-    old = (each for each in found if not idle_ms or now_ms - each.delivered_ms >= idle_ms)
+    old = (
+        each
+        for each in found
+        if not idle_ms or each.consumer == NO_CONSUMER or now_ms - each.delivered_ms >= idle_ms
+    )
     return [
         [
             format_id(each.id),
             name_of(each.consumer),
-            max(now_ms - each.delivered_ms, 0),
+            -1 if each.consumer == NO_CONSUMER else max(now_ms - each.delivered_ms, 0),
             each.deliveries,
         ]
         for each in islice(old, count)
@@ -445,7 +507,7 @@ def xclaim(
 ) -> Reply:
     """Assigns pending entries to another consumer."""
     numbers, options = asked
-    stream, found = _open(keys, key, group)
+    stream, found = open_group(keys, key, group)
     claim = _Claim(stream, found, options)
     for number in numbers:
         claim.add(number, found.find(number))
@@ -478,7 +540,7 @@ class _Claim:
             if pending is not None:
                 self.gone.append(number)
         elif pending is None:
-            self._taken.append((Pending(number, 0, 0, 1), entry))
+            self._taken.append((Pending(number, NO_CONSUMER, 0, 1), entry))
         elif idle_ms_min <= 0 or now_ms - pending.delivered_ms >= idle_ms_min:
             self._taken.append((pending, entry))
 
@@ -494,7 +556,11 @@ class _Claim:
                     pending.id,
                     consumer,
                     delivered_ms,
-                    pending.deliveries + (not options.ids_alone)
+                    (
+                        pending.deliveries
+                        if options.ids_alone
+                        else _next_count(self._stream, pending)
+                    )
                     if options.deliveries is None
                     else options.deliveries,
                 )
@@ -541,7 +607,7 @@ def xautoclaim(
 ) -> Reply:
     """Assigns entries that have been pending for long to another consumer."""
     start, count, options = asked
-    stream, found = _open(keys, key, group)
+    stream, found = open_group(keys, key, group)
     claim = _Claim(stream, found, options)
     pending = found.pending(start)
     for each in islice(pending, count * _LOOKED_AT):

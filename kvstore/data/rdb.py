@@ -569,7 +569,7 @@ def _count(number: int) -> int:
 
 
 # XNACK leaves entries that nobody owns. Here their consumer has this name, as XPENDING shows it in Redis.
-_NOBODY: Final = b""
+NOBODY: Final = b""
 # XNACK FATAL sets the highest count that there is. This one leaves room for more deliveries.
 _DELIVERIES_MAX: Final = 2**62
 
@@ -596,8 +596,8 @@ def _group(reader: Reader, version: int) -> Group:
     if version >= 5:
         for _ in range(reader.length()):
             entry_id = reader.stream_id()
-            consumers.setdefault(_NOBODY, 0)
-            pending.append(Pending(entry_id, *delivered.pop(entry_id), _NOBODY))
+            consumers.setdefault(NOBODY, 0)
+            pending.append(Pending(entry_id, *delivered.pop(entry_id), NOBODY))
         pending = [e._replace(deliveries=min(e.deliveries, _DELIVERIES_MAX)) for e in pending]
     if delivered:
         raise ValueError

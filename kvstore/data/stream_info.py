@@ -17,7 +17,8 @@ from kvstore.data.declare import Commands
 from kvstore.data.group_commands import no_group
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.stream_ids import ID_MAX, format_id
-from kvstore.data.streams import Stream, as_reply
+from kvstore.data.stream_state import Stream
+from kvstore.data.streams import as_reply
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, parse_subcommand, wrong_subcommand
 from kvstore.protocol.replies import Argv, Reply, SimpleString

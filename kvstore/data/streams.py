@@ -1,23 +1,15 @@
-"""The commands on streams, but for those on their consumer groups.
-
-A stream is a key even without entries: it remembers its last id. Its value has three parts: a header,
-the entries (``kvstore/data/stream_entries.py``), and the groups (``kvstore/data/consumer_groups.py``). The
-header says only what the entries do not, so an XADD leaves it alone.
-"""
+"""The commands on streams, but for those on their consumer groups."""
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from kvstore.data.block_map import BlockMap
-from kvstore.data.blocks import ELEMENT
 from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
-from kvstore.data.stream_entries import Entries, Entry
+from kvstore.data.stream_entries import Entry
 from kvstore.data.stream_ids import (
     ID_MAX,
     first_id_at,
@@ -26,7 +18,8 @@ from kvstore.data.stream_ids import (
     parse_range,
     time_of,
 )
-from kvstore.data.value_types import STREAM
+from kvstore.data.stream_references import POLICIES, References
+from kvstore.data.stream_state import NODE_ENTRIES, Stream
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     options_of,
@@ -36,79 +29,12 @@ from kvstore.protocol.arguments import (
     wrong_arity,
 )
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
+from kvstore.version import BLOCKS_LEVEL, STREAM_CLAIMS_LEVEL
 
 commands: Final = Commands("stream", level=6)
 
-_ID_BYTES: Final = 16
-# XSETID and RESTORE may set the count of all entries to any number of 64 bits, and it goes on from there.
-_COUNT_BYTES: Final = 16
-# It begins with ELEMENT, as any part that is no pointer to blocks.
-_HEADER: Final = struct.Struct(f">c{_ID_BYTES}s{_ID_BYTES}s{_COUNT_BYTES}s")
-
-# Approximate trimming removes entries by so many at a time, as Redis' nodes have, and at most
-# _TRIMMED_MAX.
-_NODE_ENTRIES: Final = 100
-_TRIMMED_MAX: Final = 100 * _NODE_ENTRIES
-
-
-_ENTRY_EVENTS: Final = frozenset(("xadd", "xdel", "xtrim"))
-
-
-class Stream:
-    """A stream, while a command works on it."""
-
-    def __init__(self, keys: Keyspace, key: bytes, parts: Sequence[bytes] | None = None) -> None:
-        """What a key holds, or ``parts``. It may be an empty one. Raises WrongTypeError."""
-        header, entries, groups = keys.parts(key, STREAM) if parts is None else parts
-        self.exists = bool(header)
-        fixed = _HEADER.unpack_from(header) if header else (b"", b"", b"", b"")
-        self.entries = Entries(keys.blocks, entries, header[_HEADER.size :])
-        # The last one that was ever given. In the header it is 0 if the last entry has it.
-        self.last_id = int.from_bytes(fixed[1]) or self.entries.last_id()
-        self.last_deleted_id = int.from_bytes(fixed[2])  # the highest that XDEL has removed
-        # How many entries there were that are there no longer.
-        self.gone_count = int.from_bytes(fixed[3], signed=True)
-        self.groups = BlockMap(keys.blocks, groups)
-        self.now_ms = keys.moment.unix_ms
-        self.moment = keys.moment
-        self._keys, self._key = keys, key
-
-    @property
-    def parts(self) -> tuple[bytes, bytes, bytes]:
-        """What the value has to hold now."""
-        last_id = 0 if self.last_id == self.entries.last_id() else self.last_id
-        ids = last_id.to_bytes(_ID_BYTES), self.last_deleted_id.to_bytes(_ID_BYTES)
-        gone_count = self.gone_count.to_bytes(_COUNT_BYTES, signed=True)
-        header = _HEADER.pack(ELEMENT, *ids, gone_count) + self.entries.layouts
-        return header, self.entries.part, self.groups.part
-
-    def save(self, event: str) -> None:
-        """Keep what has changed."""
-        # As in Redis, those who watch a stream wait for its entries. Consumers may go on.
-        keeps_version = event not in _ENTRY_EVENTS
-        self._keys.update(self._key, STREAM, self.parts, event, keeps_version=keeps_version)
-
-    @property
-    def added_count(self) -> int:
-        """How many entries there ever were."""
-        return self.gone_count + len(self.entries)
-
-    @added_count.setter
-    def added_count(self, count: int) -> None:
-        self.gone_count = count - len(self.entries)
-
-    @property
-    def node_count(self) -> int:
-        """In how many nodes Redis would keep the entries."""
-        first = self.gone_count // _NODE_ENTRIES
-        return -(-self.added_count // _NODE_ENTRIES) - first if len(self.entries) else 0
-
-    def first(self) -> Entry | None:
-        return next(self.entries.between(0, ID_MAX), None)
-
-    def last(self) -> Entry | None:
-        """The last entry that is there."""
-        return next(self.entries.between(0, ID_MAX, latest_first=True), None)
+# Approximate trimming removes NODE_ENTRIES at a time, and at most this many entries.
+_TRIMMED_MAX: Final = 100 * NODE_ENTRIES
 
 
 def as_reply(entries: Iterable[Entry]) -> list[Reply]:
@@ -126,10 +52,16 @@ class Trimming:
     first_id: int | None = None  # MINID: all before this one
     is_approximate: bool = False
     limit: int | None = None  # how many entries go at most; 0: all
+    policy: bytes | None = None  # one of POLICIES
 
     @property
     def is_given(self) -> bool:
         return self.count_max is not None or self.first_id is not None
+
+    @property
+    def level(self) -> int:
+        """The level at which all members know these options."""
+        return BLOCKS_LEVEL if self.policy is None else STREAM_CLAIMS_LEVEL
 
 
 @dataclass(slots=True)
@@ -175,10 +107,11 @@ def _parse_new_id(text: bytes) -> tuple[int, bool]:
 
 
 @commands.write(
-    "XADD key [NOMKSTREAM] [<MAXLEN|MINID> <[=] threshold|~ threshold [LIMIT limit]>] id field "
-    "value [field value ...]",
+    "XADD key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [<MAXLEN|MINID> <[=] threshold|~ threshold "
+    "[LIMIT limit]>] id field value [field value ...]",
     "5.0.0 fast numbers: RW update",
     parse_xadd,
+    level_of=lambda argv: parse_xadd(argv).trimming.level,
 )
 def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
     """Adds an entry to a stream. Returns its id. With the id *, the store chooses one."""
@@ -188,7 +121,7 @@ def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
     number = _new_id(stream, argv[options.id_at])
     stream.entries.append(number, argv[options.id_at + 1 :])
     stream.last_id = number
-    is_trimmed = options.trimming.is_given and _trim(stream, options.trimming)
+    is_trimmed = options.trimming.is_given and _trim(keys, stream, options.trimming)
     stream.save("xadd")
     if is_trimmed:
         keys.tell("xtrim", key)
@@ -220,6 +153,9 @@ def _new_id(stream: Stream, text: bytes) -> int:
 def _parse_trimming(argv: Argv, at: int, trimming: Trimming) -> int:
     """Take over an option that begins there; how many words it has. Raises BadRequestError."""
     option = argv[at].upper()
+    if option in POLICIES and trimming.policy is None:
+        trimming.policy = option
+        return 1
     words_left = len(argv) - at - 1
     if not words_left or option not in {b"MAXLEN", b"MINID", b"LIMIT"}:
         return 0
@@ -253,7 +189,7 @@ def _check_trimming(trimming: Trimming) -> None:
         raise BadRequestError("syntax error, LIMIT cannot be used without the special ~ option")
 
 
-def _trim(stream: Stream, trimming: Trimming) -> int:
+def _trim(keys: Keyspace, stream: Stream, trimming: Trimming) -> int:
     """Remove the oldest entries; how many."""
     entries = stream.entries
     if trimming.first_id is not None:
@@ -262,11 +198,29 @@ def _trim(stream: Stream, trimming: Trimming) -> int:
         count = len(entries) - (trimming.count_max or 0)
     if trimming.is_approximate:
         limit = _TRIMMED_MAX if trimming.limit is None else trimming.limit
-        count = _in_whole_nodes(stream, min(count, limit) if limit else count)
+        count = min(count, limit) if limit else count
     count = max(count, 0)
-    entries.delete(0, count)
+    if count and trimming.policy in (b"DELREF", b"ACKED"):
+        numbers = _trim_with_policy(stream, trimming, count)
+        keys.changes.note_trimmed(numbers)
+        count = len(numbers)
+    else:
+        count = max(_in_whole_nodes(stream, count), 0) if trimming.is_approximate else count
+        entries.delete(0, count)
     stream.gone_count += count
     return count
+
+
+def _trim_with_policy(stream: Stream, trimming: Trimming, count: int) -> list[int]:
+    """Remove up to ``count`` entries under DELREF or ACKED. Returns their ids."""
+    references = References(stream)
+    last_id = ID_MAX if trimming.first_id is None else trimming.first_id - 1
+    if trimming.policy == b"ACKED":
+        numbers = [*islice(references.acknowledged(last_id), count)]
+    else:
+        numbers = [number for number, _ in islice(stream.entries.between(0, last_id), count)]
+        references.remove(numbers)
+    return stream.entries.discard(numbers)
 
 
 def _in_whole_nodes(stream: Stream, count: int) -> int:
@@ -275,7 +229,7 @@ def _in_whole_nodes(stream: Stream, count: int) -> int:
     if count == len(entries) or entries.are_long:
         return count
     gone = stream.gone_count
-    return (gone + count) // _NODE_ENTRIES * _NODE_ENTRIES - gone
+    return (gone + count) // NODE_ENTRIES * NODE_ENTRIES - gone
 
 
 def parse_xtrim(argv: Argv) -> Trimming:
@@ -294,14 +248,15 @@ def parse_xtrim(argv: Argv) -> Trimming:
 
 
 @commands.write(
-    "XTRIM key MAXLEN|MINID <[=] threshold|~ threshold [LIMIT limit]>",
+    "XTRIM key MAXLEN|MINID <[=] threshold|~ threshold [LIMIT limit]> [KEEPREF|DELREF|ACKED]",
     "5.0.0 frees: RW delete",
     parse_xtrim,
+    level_of=lambda argv: parse_xtrim(argv).level,
 )
 def xtrim(keys: Keyspace, key: bytes, trimming: Trimming) -> Reply:
     """Removes the oldest entries. Returns how many."""
     stream = Stream(keys, key)
-    count = _trim(stream, trimming)
+    count = _trim(keys, stream, trimming)
     if count:
         stream.save("xtrim")
     return count
@@ -319,10 +274,8 @@ def parse_xdel(argv: Argv) -> list[int]:
 def xdel(keys: Keyspace, key: bytes, numbers: list[int]) -> Reply:
     """Removes entries. Returns how many existed."""
     stream = Stream(keys, key)
-    deleted = stream.entries.discard(numbers)
+    deleted = stream.delete(numbers)
     if deleted:
-        stream.gone_count += len(deleted)
-        stream.last_deleted_id = max(stream.last_deleted_id, *deleted)
         stream.save("xdel")
     return len(deleted)
 
@@ -373,11 +326,19 @@ class ReadOptions:
     consumer: bytes = b""
     acknowledges: bool = False  # NOACK
     wait_ms: int | None = None
+    claim_ms: int | None = None  # CLAIM: pending entries that are this idle come first
     streams: Sequence[tuple[bytes, bytes]] = ()
 
 
 def _read_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
-    return options_of(argv[1:], {b"COUNT": 1, b"BLOCK": 1, b"GROUP": 2, b"STREAMS": len(argv)})
+    widths = {b"COUNT": 1, b"BLOCK": 1, b"CLAIM": 1, b"GROUP": 2, b"STREAMS": len(argv)}
+    return options_of(argv[1:], widths)
+
+
+def level_of_xreadgroup(argv: Argv) -> int:
+    """The level at which all members know the options of an XREADGROUP."""
+    claims = any(option == b"CLAIM" for option, _ in _read_options(argv))
+    return STREAM_CLAIMS_LEVEL if claims else BLOCKS_LEVEL
 
 
 def streams_of(argv: Argv) -> Argv:
@@ -421,7 +382,7 @@ def _take_read_option(argv: Argv, option: bytes, rest: Argv, options: ReadOption
         options.wait_ms = parse_timeout_ms(rest[0])
     elif option == b"COUNT" and rest:
         options.count = max(parse_int(rest[0]), 0) or None
-    elif option != b"NOACK" and (option != b"GROUP" or len(rest) < 2):
+    elif len(rest) != {b"NOACK": 0, b"CLAIM": 1, b"GROUP": 2}.get(option):
         raise syntax_error()
     elif not _has_group(argv):
         raise BadRequestError(
@@ -429,6 +390,10 @@ def _take_read_option(argv: Argv, option: bytes, rest: Argv, options: ReadOption
         )
     elif option == b"NOACK":
         options.acknowledges = True
+    elif option == b"CLAIM":
+        options.claim_ms = parse_int(rest[0], "min-idle-time is not an integer or out of range")
+        if options.claim_ms < 0:
+            raise BadRequestError("min-idle-time must be a positive integer")
     else:
         options.group, options.consumer = rest
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import threading
 import time
 from collections import defaultdict, deque
@@ -29,7 +30,7 @@ from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import ref
 
-from kvstore.commands.blocking import Places, finds_nothing, places
+from kvstore.commands.blocking import Places, claim_wait_ms, finds_nothing, places
 from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.keyspace import Keyspace
 from kvstore.errors import KVError, from_raft
@@ -123,9 +124,12 @@ class Serving:
         """Whether any of these reads, each in its database, may see what the requests change."""
         for database, argv in reads:
             try:
-                keys = keys_of(lookup(argv), argv)
+                command = lookup(argv)
+                keys = keys_of(command, argv)
             except KVError:  # a transaction
                 return True
+            if "script" in command.flags:
+                return True  # it may use keys that it does not declare
             if not keys or any((database, key) in self._keys for key in keys):
                 return True  # without keys it is about all, as DBSIZE
         return False
@@ -168,6 +172,9 @@ class BlockedClients:
         self._queues[0] = Queues()
         # The keys that have changed since the last look, with their databases.
         self._woken: dict[tuple[int, bytes], None] = {}
+        # When to look at a stream again, because a pending entry is then idle enough for a CLAIM.
+        self._claim_timers: dict[tuple[int, bytes], float] = {}
+        self._next_claim_s = math.inf  # no timer is earlier
         # Those who have yet to find out whether there is something.
         self._to_look: list[BlockedClient] = []
         self._rests_until_s = 0.0
@@ -246,12 +253,31 @@ class BlockedClients:
     def _see_to_clients(self) -> float | None:
         now_s = time.monotonic()
         self._leave_late(now_s)
+        if self._next_claim_s <= now_s:
+            self._fire_claim_timers(now_s)
         has_work = self._woken or self._to_look or not self._is_heard
         if has_work and (now_s < self._rests_until_s or self._pause.stops_all or not self._look()):
             return REST_S
         if self._to_look or self._woken:
             return REST_S if self._pause.stops_writes else 0.0
-        return min(max(0.0, self._deadlines[0][0] - now_s), TURN_S_MAX) if self._deadlines else None
+        next_s = min(self._deadlines[0][0] if self._deadlines else math.inf, self._next_claim_s)
+        return None if next_s == math.inf else min(max(0.0, next_s - now_s), TURN_S_MAX)
+
+    def _fire_claim_timers(self, now_s: float) -> None:
+        for stream in [each for each, due_s in self._claim_timers.items() if due_s <= now_s]:
+            del self._claim_timers[stream]
+            self._woken[stream] = None
+        self._next_claim_s = min(self._claim_timers.values(), default=math.inf)
+
+    def _set_claim_timer(self, keys: Keyspace, key: bytes) -> None:
+        """Note when time alone brings something for the clients that are blocked on this key."""
+        queues = self._queues[keys.number].by_key.get(key, ())
+        waits_ms = [ms for queue in queues if (ms := claim_wait_ms(keys, key, queue) or 0) > 0]
+        if waits_ms:
+            due_s = self._claim_timers[keys.number, key] = time.monotonic() + min(waits_ms) / 1000
+            self._next_claim_s = min(self._next_claim_s, due_s)
+        else:
+            self._claim_timers.pop((keys.number, key), None)
 
     def _begin(self, client: BlockedClient) -> None:
         self.count += 1
@@ -314,6 +340,9 @@ class BlockedClients:
                     *turns(self._queues, databases, woken).items()
                 ]
                 found += [(each, self._wish(each, databases[each.database])) for each in clients]
+                newly_blocked = ((each.database, key) for each in clients for key in each.places)
+                for number, key in {*woken, *newly_blocked}:
+                    self._set_claim_timer(databases[number], key)
             read = {
                 client: self._read(client, request)
                 for client, request in found

@@ -21,7 +21,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from kvstore.data.changes import Touched
-from kvstore.data.consumer_groups import find_group
+from kvstore.data.consumer_groups import all_groups, find_group
 from kvstore.data.contents import read_content
 from kvstore.data.dump import encode_dump
 from kvstore.data.geo import parse_geoadd
@@ -30,8 +30,10 @@ from kvstore.data.hashes import find_fields, parse_hexpire, parse_hgetex, parse_
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.rdb import for_redis_7
 from kvstore.data.sorted_sets import find
+from kvstore.data.stream_acks import parse_xackdel, parse_xdelex, parse_xnack
 from kvstore.data.stream_ids import format_id, parse_id
-from kvstore.data.streams import Stream, parse_xadd
+from kvstore.data.stream_state import Stream
+from kvstore.data.streams import parse_xadd
 from kvstore.data.value_types import LONG_STRING, type_of
 from kvstore.errors import KVError
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Reply
@@ -266,21 +268,68 @@ def _length(keys: Keyspace, key: bytes) -> bytes:
 def _xadd(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     """With the id that the entry has got. What was trimmed follows from the new length."""
     options, key = parse_xadd(argv), argv[1]
+    entry = [reply, *argv[options.id_at + 1 :]]
+    if trimmed := _trimmed_by_id(keys, key):
+        return [[b"XADD", key, *entry], *trimmed]
     trimming = [b"MAXLEN", b"=", _length(keys, key)] if options.trimming.is_given else []
-    return [[b"XADD", key, *trimming, reply, *argv[options.id_at + 1 :]]]
+    return [[b"XADD", key, *trimming, *entry]]
 
 
 def _xtrim(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    return [[b"XTRIM", argv[1], b"MAXLEN", b"=", _length(keys, argv[1])]]
+    key = argv[1]
+    return _trimmed_by_id(keys, key) or [[b"XTRIM", key, b"MAXLEN", b"=", _length(keys, key)]]
+
+
+def _trimmed_by_id(keys: Keyspace, key: bytes) -> list[Argv]:
+    """The commands for a trim under DELREF or ACKED, which may have skipped entries."""
+    touched = keys.changes.touched
+    if touched is None or not touched.trimmed_ids:
+        return []
+    stream, numbers = Stream(keys, key), touched.trimmed_ids
+    first = stream.first()
+    inner = [format_id(number) for number in numbers if first and number > first[0]]
+    found: list[Argv] = [[b"XDEL", key, *inner]] if inner else []
+    found.append([b"XTRIM", key, b"MAXLEN", b"=", _length(keys, key)])
+    return [*found, *_acknowledgments(stream, key, numbers)]
+
+
+def _xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
+    """XDELEX and XACKDEL as XDEL and XACK."""
+    key, is_xackdel = argv[1], argv[0].upper() == b"XACKDEL"
+    policy, numbers = parse_xackdel(argv) if is_xackdel else parse_xdelex(argv)
+    results = [*zip(numbers, reply, strict=True)]
+    found: list[Argv] = []
+    if deleted := [format_id(number) for number, result in results if result == 1]:
+        found.append([b"XDEL", key, *deleted])
+    if policy == b"DELREF":
+        found += _acknowledgments(Stream(keys, key), key, numbers)
+    elif is_xackdel:
+        found.append([b"XACK", key, argv[2], *map(format_id, numbers)])
+    return found
+
+
+def _acknowledgments(stream: Stream, key: bytes, numbers: Sequence[int]) -> list[Argv]:
+    """An XACK for each group, with those of these ids that are not pending there."""
+    found: list[Argv] = []
+    for group in all_groups(stream):
+        pending = {each.id for each in group.find_all(numbers)}
+        if ids := [format_id(number) for number in numbers if number not in pending]:
+            found.append([b"XACK", key, group.name, *ids])
+    return found
+
+
+def _xnack(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+    """Released entries go to a consumer with an empty name, as in a dump."""
+    return _pending(keys, argv[1], argv[2], b"", parse_xnack(argv).numbers)
 
 
 def _xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     options = parse_xreadgroup(argv)
     assert options.group is not None
     found: list[Argv] = []
-    for key, entries in reply:
+    for key, entries in () if reply is NULL_ARRAY else reply:  # CLAIM may only have built its index
         # An entry that was deleted stays pending as it was.
-        ids = [entry_id for entry_id, words in entries if words is not NULL_ARRAY]
+        ids = [entry_id for entry_id, words, *_ in entries if words is not NULL_ARRAY]
         found += _pending(keys, key, options.group, options.consumer, map(parse_id, ids))
     return found
 
@@ -348,4 +397,6 @@ _OWN_WAYS: Final[dict[bytes, Callable[[Keyspace, Argv, Any], list[Argv]]]] = {
     b"XREADGROUP": _xreadgroup,
     b"XCLAIM": _xclaim,
     b"XAUTOCLAIM": _xautoclaim,
+    b"XNACK": _xnack,
+    **dict.fromkeys((b"XDELEX", b"XACKDEL"), _xdelex),
 }

@@ -87,7 +87,9 @@ _LEFT_OUT: Final = {
     *("AUTH", "QUIT"),  # few requests would be left to compare
     *("OBJECT", "DUMP", "MIGRATE", "WAIT"),
 }
-_NEWER_OPTIONS: Final = {"IFEQ", "NOVALUES"}  # than Redis 7.0
+_NEWER_OPTIONS: Final = {  # than Redis 7.0: see ``tests/differential/newer.py``
+    *("IFEQ", "IFNE", "IFDEQ", "IFDNE", "NOVALUES", "CLAIM", "KEEPREF", "DELREF", "ACKED"),
+}
 # Where a request has a cursor or a time, and which is good for two servers.
 _UNSTEADY: Final = {
     b"SCAN": (1, b"0"),

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
+from tests.differential import newer
 from tests.differential.comparison import MEANT, first_difference, shortest
 from tests.differential.histories import History, Request, chosen
 from tests.differential.runner import compare, random_histories, recorded
@@ -49,6 +50,16 @@ def test_answers_are_those_that_redis_gave_when_it_was_asked(ours: Address) -> N
 
     assert not differences, show(differences[:5])
     assert count > 20_000
+
+
+@pytest.mark.slow
+def test_replies_to_newer_commands_are_those_of_redis_8_8(ours: Address) -> None:
+    differences = [
+        newer.difference(seed, newer.replies(seed, ours), theirs)
+        for seed, theirs in zip(newer.RECORDED_SEEDS, newer.recorded(), strict=True)
+    ]
+
+    assert not any(differences), show(filter(None, differences))
 
 
 @pytest.mark.slow

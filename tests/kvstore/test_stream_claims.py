@@ -1,0 +1,173 @@
+"""XREADGROUP CLAIM, XNACK, XDELEX and XACKDEL: what a comparison of replies with Redis does not show."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.commands.blocking import Queue, claim_wait_ms
+from kvstore.commands.registry import required_level
+from kvstore.data.stream_state import Stream
+from kvstore.data.value_types import STREAM
+from kvstore.protocol.replies import NULL_ARRAY
+from kvstore.server.listener import TCPServer
+from kvstore.state.store import KeyValueStore
+from kvstore.version import PROGRAM
+from tests.support.cluster import eventually
+from tests.support.effects import HeardEffects
+from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked, client_of
+from tests.support.states import NOW, flush, load, open_db, read_one, write, write_lines
+
+
+@pytest.fixture
+def store() -> KeyValueStore:
+    """A stream with the entries 1 to 4. The first three are pending for the consumer c."""
+    store = new_store()
+    write_lines(store, *(f"XADD s {number} f v" for number in range(1, 5)), "XGROUP CREATE s g 0")
+    write_lines(store, "XREADGROUP GROUP g c COUNT 3 STREAMS s >")
+    return store
+
+
+def _do(store: KeyValueStore, line: str, after_ms: int = 0) -> Any:
+    return write(store, *line.encode().split(), stamp_ms=NOW + after_ms)
+
+
+def _claim(store: KeyValueStore, idle_ms: int, after_ms: int) -> list[tuple[bytes, int, int]]:
+    """The id, idle time and delivery count of each entry that another consumer gets."""
+    reply = _do(store, f"XREADGROUP GROUP g d CLAIM {idle_ms} STREAMS s >", after_ms)
+    return [] if reply is NULL_ARRAY else [(each[0], *each[2:]) for each in reply[0][1]]
+
+
+@pytest.mark.parametrize(
+    ("line", "level"),
+    [
+        ("XADD ACKED * ACKED DELREF", 6),
+        ("XTRIM ACKED MAXLEN 1", 6),
+        ("XREADGROUP GROUP CLAIM CLAIM STREAMS CLAIM >", 6),
+        ("XADD s keepref * f v", 8),
+        ("XTRIM s MAXLEN 1 ACKED", 8),
+        ("XREADGROUP GROUP g c CLAIM 5 STREAMS s >", 8),
+        ("XNACK s g FAIL IDS 1 1", 8),
+    ],
+)
+def test_only_new_options_need_the_new_level(line: str, level: int) -> None:
+    assert required_level(line.encode().split()) == level
+
+
+def test_claim_takes_the_longest_idle_entries_first(store: KeyValueStore) -> None:
+    _do(store, "XCLAIM s g c 0 1", after_ms=40)
+
+    assert _claim(store, 100, after_ms=99) == [(b"4-0", 0, 0)]
+    assert _claim(store, 60, after_ms=100) == [(b"2-0", 100, 1), (b"3-0", 100, 1), (b"1-0", 60, 2)]
+    assert _claim(store, 60, after_ms=101) == []
+
+
+def test_claim_is_not_misled_when_clocks_are_set(store: KeyValueStore) -> None:
+    _claim(store, 100, after_ms=0)
+    _do(store, "CLOCK 600000")
+
+    assert _claim(store, 100, after_ms=99) == []
+    assert len(_claim(store, 100, after_ms=100)) == 4
+
+
+def test_restarted_node_claims_in_the_same_order(store: KeyValueStore, tmp_path: Path) -> None:
+    _do(store, "XNACK s g FAIL IDS 2 3 1")
+    with open_db(tmp_path) as db:
+        flush(store, db)
+    restarted = load(tmp_path)
+
+    for each in (store, restarted):
+        assert [entry[0] for entry in _claim(each, 50, after_ms=0)] == [b"3-0", b"1-0", b"4-0"]
+    assert restarted.state_hash == store.state_hash
+
+
+@pytest.mark.parametrize("end", ["XACK s g 1 2 3 4", "XDELEX s DELREF IDS 4 1 2 3 4"])
+def test_idle_index_keeps_no_row_of_an_acknowledged_entry(store: KeyValueStore, end: str) -> None:
+    _claim(store, 0, after_ms=1)
+    write_lines(store, "XNACK s g SILENT IDS 1 2", "XCLAIM s g c 0 3", end)
+
+    assert {name[:1] for name in Stream(store.keys, b"s").groups.names()} == {b"g", b"c", b"n"}
+
+
+def test_released_entries_stay_released_in_a_dump(store: KeyValueStore) -> None:
+    _do(store, "XNACK s g FATAL IDS 1 2")
+    dump = read_one(store, [b"DUMP", b"s"], NOW)
+    assert isinstance(dump, bytes)
+    write(store, b"RESTORE", b"copy", b"0", dump)
+
+    pending = read_one(store, b"XPENDING copy g 2 2 1".split(), NOW)
+    assert pending == [[b"2-0", b"", -1, 2**63 - 1]]
+
+
+@pytest.mark.parametrize(
+    ("line", "effects"),
+    [
+        ("XACKDEL s g IDS 2 1 4", ["XDEL s 1-0", "XACK s g 1-0 4-0"]),
+        ("XDELEX s DELREF IDS 1 2", ["XDEL s 2-0", "XACK s g 2-0"]),
+        ("XDELEX s ACKED IDS 2 1 3", ["XDEL s 3-0"]),
+        ("XTRIM s MAXLEN 3 DELREF", ["XTRIM s MAXLEN = 3", "XACK s g 1-0"]),
+        ("XTRIM s MAXLEN 0 ACKED", ["XDEL s 3-0", "XTRIM s MAXLEN = 3", "XACK s g 3-0"]),
+        (
+            "XNACK s g FAIL IDS 1 1",
+            [
+                "XCLAIM s g  0 1-0 TIME 0 RETRYCOUNT 1 FORCE JUSTID",
+                "XGROUP SETID s g 3-0 ENTRIESREAD 3",
+            ],
+        ),
+    ],
+)
+def test_redis_replica_gets_commands_of_redis_7(
+    store: KeyValueStore, line: str, effects: list[str]
+) -> None:
+    _do(store, "XACK s g 3")
+    heard = HeardEffects(store)
+
+    _do(store, line)
+
+    assert [b" ".join(argv).decode() for argv in heard.take()] == effects
+
+
+def test_deletion_causes_the_event_xdel_and_a_release_none(store: KeyValueStore) -> None:
+    store.moment.events = []
+
+    write_lines(store, "XNACK s g FAIL IDS 1 1", "XACKDEL s g IDS 1 2", "XDELEX s IDS 1 3")
+
+    assert [event.name for event in store.moment.events] == ["xdel", "xdel"]
+
+
+def test_blocked_claim_knows_when_the_next_entry_is_idle_enough(store: KeyValueStore) -> None:
+    _claim(store, 100, after_ms=0)
+
+    with store.looking(NOW + 30):
+        assert claim_wait_ms(store.keys, b"s", Queue(STREAM, b"g", claim_ms=100)) == 70
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("idle_ms", "cause"),
+    [
+        (300, "PING"),
+        (900_000, "XNACK s g FAIL IDS 1 1"),
+        (900_000, "XCLAIM s g c 0 1 IDLE 899900"),
+    ],
+)
+def test_blocked_claim_gets_an_entry_that_becomes_idle_enough(
+    server: TCPServer, node: PromptNode, idle_ms: int, cause: str
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    client, waiting = client_of(server), Talk(server)
+    client.xgroup_create("s", "g", 0, mkstream=True)
+    waiting.say(f"XREADGROUP GROUP g d BLOCK 0 CLAIM {idle_ms} STREAMS s >")
+    eventually(lambda: blocked(server) == 1, "the client is blocked")
+
+    with client.pipeline() as transaction:
+        transaction.xadd("s", {"f": "v"}, 1)
+        transaction.xreadgroup("g", "c", {"s": ">"})
+        transaction.execute()
+    client.execute_command(*cause.split())  # type: ignore[no-untyped-call]
+
+    waiting.hears("*1 *2 $1 s *1 *4 $3 1-0 *2 $1 f $1 v")
+    assert len(node.entries) < 15  # it did not poll
