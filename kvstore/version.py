@@ -56,3 +56,4 @@ NEWER_RULES_LEVEL: Final = 8  # from here on ACL rules may name commands of Redi
 DRAWS_LEVEL: Final = 8  # from here on each SPOP of a transaction or script has its own seed
 CONDITIONS_LEVEL: Final = 8  # from here on there are IFNE, IFDEQ, IFDNE, DIGEST and DELIFEQ
 STREAM_CLAIMS_LEVEL: Final = 8  # from here on there are XNACK, XDELEX, XACKDEL and their options
+FIELD_EXPIRY_LEVEL: Final = 8  # from here on Redis replicas are told when hash fields expire
