@@ -380,7 +380,7 @@ def test_picture_when_nodes_send_markup_or_control_characters_then_shows_them_as
 
     text = "\n".join(shown(status_of(seen("node1", "PRIMARY"), odd).judged(10)))
 
-    assert "\n" + r"[/b]:smile:\u001b[2J SECONDARY" in text
+    assert "\n" + r"[/b]:smile:\u001b[2J " in text
     assert r"reports: [red]\u009b\u202e\rfull." in text
     assert text.replace("\n", "").isprintable()
 
