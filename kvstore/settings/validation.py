@@ -25,6 +25,7 @@ from kvstore.settings.passwords import PasswordFileError, read_passwords
 from raft.tls import CertificateError, Certificates
 
 SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
+DISCARD_PORT: Final = 9
 
 
 def check_relations(settings: Settings) -> None:
@@ -130,14 +131,20 @@ def _check_tls(settings: Settings) -> None:
 
 
 def is_here(host: str) -> bool:
-    """Whether this address is one of this machine's."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    """Whether this address is one of this machine's. No packet is sent.
+
+    A successful bind proves nothing under ``ip_nonlocal_bind=1``, which users of keepalived set. But
+    IPv4 routes only from an address of its own, and IPv6 reaches one of its own from that address.
+    """
+    is_ipv6 = ":" in host
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.bind((host, 0))  # the system allows this only for its own addresses
+        with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            if not is_ipv6:
+                probe.bind((host, 0))
+            probe.connect((host, DISCARD_PORT))
+            return bool(probe.getsockname()[0] == probe.getpeername()[0])
     except OSError:
         return False
-    return True
 
 
 def check_files(settings: Settings) -> None:
