@@ -56,6 +56,7 @@ from kvstore.node.joining import (
     JoinError,
     Lobby,
     as_newcomer,
+    check_address_unchanged,
     check_not_restored,
     enter_cluster,
     open_identity,
@@ -206,6 +207,7 @@ class Server:
         Raises one of IN_USE or CANT_START, ConfigError or OSError.
         """
         check_files(settings)  # first: a node that has joined counts for the majority
+        check_address_unchanged(settings)
         self._settings = settings
         self._boot_id = new_id()
         self._exit_status = 0

@@ -8,6 +8,8 @@ Rule 2: if an answer is missing, the node waits, and says for whom. The others m
 a disk that is not mounted looks like a first start.
 Rule 3: a node that waits can be asked how it is. It answers in both languages on its port for
 clients (``Lobby``), and says who it is on its peer port (``raft/listener.py``).
+Rule 4: a node neither founds a cluster nor lets another one do so while a stopped node's data lies
+beside its own directory (``kvstore/node/unused_data.py``). It stops once nothing else is in the way.
 
 Thread ``main`` joins; meanwhile ``answer-waiting`` answers. Used by ``kv_store_server.py``.
 """
@@ -31,6 +33,7 @@ from typing import Final
 from kvstore.commands.lines import encode_line
 from kvstore.commands.requests import RequestParser
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
+from kvstore.node import unused_data
 from kvstore.node.host import is_being_restored, recorded_ports
 from kvstore.protocol.parser import Item
 from kvstore.protocol.resp import encode_reply
@@ -281,27 +284,34 @@ class Lobby:
             self._known.discard(address)
 
     def weigh(self, answers: Mapping[Address, LoneNode | None]) -> str:
-        """Why this node founds no cluster, now that it has asked all; "" if it should found one."""
+        """Why this node founds no cluster, now that it has asked all; "" if it should found one.
+
+        Raises JoinError: see rule 4.
+        """
         nodes = [node for node in answers.values() if node is not None]
+        unused = unused_data.unused_data_beside(self.settings)
         with self._lock:
-            self._heard = tuple(node.boot_id for node in nodes)
+            # No node founds before all others have heard it.
+            self._heard = () if unused else tuple(node.boot_id for node in nodes)
             for node in nodes:
                 self._known.update(node.known)
             me = self._me_locked()
+        if unused and len(nodes) == len(answers) and any(each.may_found for each in (me, *nodes)):
+            raise JoinError(unused_data.explain(self.settings, unused))
         if not me.may_found:
             places = ", ".join(map(str, self.settings.join))
             if self.settings.learner or self.settings.witness:
                 kind = "witness" if self.settings.witness else "learner"
                 return (
-                    f"waiting for a cluster at {places}: a {kind} never creates one, and does not count for "
-                    "--bootstrap-expect. Check that and --join"
+                    f"waiting for a cluster at {places}: a {kind} does not count for "
+                    "--bootstrap-expect, and creates no cluster by it. Check that and --join"
                 )
             return f"waiting for a cluster at {places}. To create a new one, start one node with --primary"
         return objection_to_founding(me, answers, self.settings.bootstrap_expect)
 
     def _me_locked(self) -> LoneNode:
         settings = self.settings
-        may_found = (settings.primary or settings.bootstrap_expect > 0) and not settings.learner
+        may_found = settings.primary or (settings.bootstrap_expect > 0 and not settings.learner)
         known = tuple(self._known)
         return LoneNode(self.me.node_id, self.caller.boot_id, may_found, known, self._heard)
 
@@ -435,6 +445,12 @@ def check_not_restored(data_dir: Path) -> None:
             "interrupted, this command finishes or undoes it: cluster_manager.py --action start "
             f"--data-dir {home}"
         )
+
+
+def check_address_unchanged(settings: Settings) -> None:
+    """Raises JoinError if the node would start empty because its name follows a new address."""
+    if found := unused_data.data_of_former_address(settings):
+        raise JoinError(unused_data.explain(settings, found))
 
 
 def check_none_serves(settings: Settings) -> None:

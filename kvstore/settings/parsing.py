@@ -290,7 +290,7 @@ def _build(raw: Mapping[str, _Raw]) -> Settings:
     # All these nodes may have the same command line, so the name is the address.
     is_named_by_address = its.bootstrap_expect or finds_address
     usual_name = "witness" if its.witness else "node1"
-    its.node_id = its.node_id or (_name_of(here) if is_named_by_address else usual_name)
+    its.node_id = its.node_id or (name_of_address(here) if is_named_by_address else usual_name)
     its.bootstrap_expect = its.bootstrap_expect or 0
     its.data_dir = its.data_dir or home / its.node_id
     its.election_timeout_min_s, its.election_timeout_max_s = its.election_timeout
@@ -361,7 +361,7 @@ def _own_host(addresses: Iterable[Address], port: int) -> str:
     return own[0] if len(own) == 1 else ""
 
 
-def _name_of(address: Address) -> str:
+def name_of_address(address: Address) -> str:
     """The name of a node that is named after its address."""
     return f"{address.host.replace(':', '-').strip('-')[:58]}-{address.port}"
 

@@ -138,7 +138,9 @@ def is_here(host: str) -> bool:
     """
     is_ipv6 = ":" in host
     try:
-        with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        with socket.socket(
+            socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM
+        ) as probe:
             if not is_ipv6:
                 probe.bind((host, 0))
             probe.connect((host, DISCARD_PORT))

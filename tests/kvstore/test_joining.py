@@ -176,13 +176,27 @@ def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> Non
     assert lobby.waits_for.startswith("its certificate is for servers only; waiting for ")
 
 
-def test_learner_when_there_is_no_cluster_then_it_creates_none() -> None:
-    """Not even with --primary: it would be the only voter of a second cluster."""
+@pytest.mark.parametrize(
+    ("flag", "waits_for"),
+    [
+        ("--bootstrap-expect=1", "a learner does not count for --bootstrap-expect"),
+        ("--primary", ""),
+    ],
+)
+def test_learner_when_there_is_no_cluster_then_only_primary_creates_one(
+    flag: str, waits_for: str, tmp_path: Path
+) -> None:
+    """Machines may share settings with ``bootstrap-expect`` or ``learner``, but --primary is explicit."""
     me = Member("m", "app", "127.0.0.1", 6379, 1, voter=False)
     caller = Caller(Identity("", "m", "app"), "boot", Trust())
-    settings = parse_settings(["--learner", "--primary", "--join", "127.0.0.1:1"], {})
+    settings = parse_settings(
+        ["--learner", flag, "--join=127.0.0.1:1", f"--data-dir={tmp_path}"], {}
+    )
 
-    assert "a learner never creates one" in Lobby(me, caller, settings).weigh({})
+    objection = Lobby(me, caller, settings).weigh({})
+
+    assert waits_for in objection
+    assert bool(objection) == bool(waits_for)
 
 
 # ---- A node that asks ----------------------------------------------------------------------------

@@ -1,0 +1,180 @@
+"""A node with a new name or address never serves an empty store beside its data."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvstore.manager.ports import free_ports
+from kvstore.node.joining import Caller, JoinError, Lobby, LoneNode, check_address_unchanged
+from kvstore.settings.address import Address
+from kvstore.settings.config import EXIT_CONFIG
+from kvstore.settings.parsing import parse_settings
+from raft.disk_log import ReplicationLog
+from raft.membership import Identity, Member, new_id
+from raft.trust import Trust
+from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
+from tests.support.program import ROOT
+
+OTHER = Address("127.0.0.1", 2)
+BY_ADDRESS = "--port=1", "--bootstrap-expect=2", "--join=127.0.0.1:1,127.0.0.1:2"
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def open_member(name: str, *, cluster_id: str = "c" * 16, directory: str = "") -> ReplicationLog:
+    disk = ReplicationLog(Path("data", directory or name), fsync=False)
+    disk.save_identity(Identity(cluster_id, new_id(), name))
+    return disk
+
+
+def lobby_of(*flags: str) -> Lobby:
+    settings = parse_settings(flags, {})
+    me = Member("m", settings.node_id, "127.0.0.1", 1, 1, voter=False)
+    return Lobby(me, Caller(Identity("", "m", settings.node_id), "boot", Trust()), settings)
+
+
+def test_node_with_a_new_address_stops_and_names_the_flag() -> None:
+    open_member("10.0.0.1-6379").close()
+
+    with pytest.raises(JoinError, match=r"start it with --node-id 10\.0\.0\.1-6379\. "):
+        check_address_unchanged(parse_settings(BY_ADDRESS, {}))
+
+
+def test_stopped_peer_on_the_same_machine_is_waited_for() -> None:
+    open_member("127.0.0.1-2").close()
+
+    check_address_unchanged(parse_settings(BY_ADDRESS, {}))
+
+    assert lobby_of(*BY_ADDRESS).weigh({OTHER: None}).startswith("waiting for 127.0.0.1:2")
+
+
+def test_nodes_that_have_swapped_addresses_create_no_cluster() -> None:
+    open_member("127.0.0.1-2").close()
+
+    with pytest.raises(JoinError, match=re.escape("data/127.0.0.1-2")):
+        lobby_of(*BY_ADDRESS).weigh({OTHER: LoneNode("127.0.0.1-2", "b", True, (), ("boot",))})
+
+
+def test_renamed_primary_stops_and_names_the_directory() -> None:
+    open_member("old", directory="moved here").close()
+
+    with pytest.raises(JoinError, match="--node-id old --data-dir 'data/moved here'"):
+        lobby_of("--primary", "--node-id=new").weigh({})
+
+
+def test_node_beside_data_lets_no_other_node_create_a_cluster() -> None:
+    open_member("old").close()
+    lobby = lobby_of("--node-id=new")
+    founder = LoneNode("first", "b", may_found=True)
+
+    lobby.weigh({OTHER: founder, Address("127.0.0.1", 3): None})
+    assert not lobby._me_locked().heard  # which the founder waits for
+    with pytest.raises(JoinError, match="data/old"):
+        lobby.weigh({OTHER: founder})
+
+
+def test_node_that_only_joins_waits_for_the_stopped_cluster() -> None:
+    open_member("node1").close()
+
+    assert lobby_of("--node-id=node2").weigh({}).startswith("waiting for a cluster")
+
+
+def test_running_nodes_and_directories_without_a_cluster_are_no_obstacle() -> None:
+    open_member("never-joined", cluster_id="").close()
+    with closing(open_member("running")):
+        assert lobby_of("--primary", "--node-id=new").weigh({}) == ""
+
+
+def test_explicit_data_directory_creates_a_second_cluster() -> None:
+    open_member("old").close()
+
+    assert lobby_of("--primary", "--node-id=new", "--data-dir=data/new").weigh({}) == ""
+
+
+@pytest.fixture
+def processes() -> Iterator[list[Process]]:
+    started: list[Process] = []
+    yield started
+    for process in started:
+        process.popen.kill()
+        process.popen.wait()
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_cluster_whose_addresses_all_change_continues_as_the_message_says(
+    tmp_path: Path, processes: list[Process]
+) -> None:
+    def start_all(ports: list[int], flags: list[list[str]]) -> list[Process]:
+        join = "--join=" + ",".join(f"127.0.0.1:{port}" for port in ports)
+        for number, port in enumerate(ports):
+            (machine := tmp_path / f"machine{number}").mkdir(exist_ok=True)
+            own = f"--port={port}", "--bootstrap-expect=3", join, *flags[number]
+            processes.append(Process(machine, *own, *SHORT_TIMERS))
+        return processes[-3:]
+
+    def at_primary(ports: list[int], line: str) -> object:
+        for port in ports:
+            try:
+                if (answer := ask(("127.0.0.1", port), line))["status"] == "OK":
+                    return answer
+            except OSError:
+                pass
+        return None
+
+    ports = free_ports(6)
+    old, new = ports[:3], ports[3:]
+    nodes = start_all(old, [[]] * 3)
+    eventually(lambda: at_primary(old, "SET order paid"), "the cluster serves")
+    for port in old:
+        eventually(lambda p=port: ask(("127.0.0.1", p), "STATUS")["voters"] == 3, "all vote")
+    for node in nodes:
+        node.popen.kill()
+        node.popen.wait()
+
+    nodes = start_all(new, [[]] * 3)
+    assert [node.exit_status() for node in nodes] == [EXIT_CONFIG] * 3
+    advice = [re.findall(r"start it with (.+?)\. If", node.output)[0] for node in nodes]
+    start_all(new, [shlex.split(flags) for flags in advice])
+
+    assert eventually(lambda: at_primary(new, "GET order"), "it serves again")["value"] == "paid"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("own", "others"),
+    [("192.0.2.2", ("192.0.2.1", "198.51.100.1")), ("2001:db8::2", ("2001:db8::1", "2001:db9::1"))],
+)
+def test_own_address_is_found_where_any_address_can_be_bound(
+    own: str, others: tuple[str, ...]
+) -> None:
+    """In a network namespace of its own. The address is the interface's second, as under keepalived."""
+    first = f"{own}5/64 nodad" if ":" in own else f"{own}5/24"
+    setting = f"/proc/sys/net/ipv{6 if ':' in own else 4}/ip_nonlocal_bind"
+    setup = (
+        "ip link set lo up && ip link add v0 type veth peer name v1 && ip link set v0 up && "
+        f"ip link set v1 up && ip address add {first} dev v0 && "
+        f"ip address add {first.replace(own + '5', own)} dev v0 && echo 1 > {setting}"
+    )
+    shell = "unshare", "--net", "sh", "-c"
+    if sys.platform != "linux" or subprocess.run([*shell, setup], capture_output=True).returncode:
+        pytest.skip("a test may not make a network namespace here")
+    program = "import sys; from kvstore.settings.validation import is_here; print(*filter(is_here, sys.argv[1:]))"
+
+    found = subprocess.check_output(
+        [*shell, f'{setup} && exec "$@"', "sh", sys.executable, "-c", program, own, *others],
+        cwd=ROOT,
+    )
+
+    assert found.decode().split() == [own]
