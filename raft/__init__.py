@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raft.machine import StateMachine
     from raft.membership import Member
     from raft.node import RaftNode
-    from raft.replica import Replica
+    from raft.replica import Replica, end_process
     from raft.sockets import AddressError
     from raft.state import State
     from raft.status import NodeStatus
@@ -62,6 +62,7 @@ __all__ = [
     "StateMachine",
     "TlsFiles",
     "TooLargeError",
+    "end_process",
 ]
 
 # The light ones first.

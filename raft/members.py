@@ -57,8 +57,10 @@ def role_answer(*, is_witness: bool) -> bytes:
 class Members:
     """Changes the members, at any node."""
 
-    def __init__(self, node: RaftNode, trust: Trust) -> None:
+    def __init__(self, node: RaftNode, trust: Trust, *, forward: bool = True) -> None:
+        """Without ``forward``, ``change`` raises on a follower instead of asking the leader."""
         self._node = node
+        self._forward = forward
         self._trust = trust
         self._changes = {"add": self._add, "remove": self._remove}
         # As long as a write may wait.
@@ -67,6 +69,9 @@ class Members:
     def change(self, what: str, argument: str) -> None:
         """Have the leader "add" an address, or "remove" a name. Raises RaftError or ValueError."""
         node = self._node
+        if not self._forward:
+            self._changes[what](argument)
+            return
         node.wait_for_leader(self._patience_s)
         try:
             self._changes[what](argument)

@@ -12,6 +12,7 @@ leader notices when all are upgraded, and puts that into the log.
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -45,6 +46,13 @@ _AGREEMENT: Final = AgreedProtocol(b"%d" % PROTOCOL)
 _REMOVED: Final = "this node was removed from its cluster"
 
 
+def end_process(error: BaseException) -> None:
+    """An ``on_fatal`` callback that logs the error and ends the process with exit status 1."""
+    log.critical("the process ends: a thread of Raft died of %r", error, exc_info=error)
+    logging.shutdown()
+    os._exit(1)
+
+
 class Replica:
     """A state that other machines hold too, and that survives the loss of any minority of them.
 
@@ -65,6 +73,7 @@ class Replica:
         *,
         found: bool = False,
         witness: bool = False,
+        forward: bool = True,
         name: str = "",
         config: NodeConfig | None = None,
         on_fatal: Callable[[BaseException], None] = lambda error: None,
@@ -84,10 +93,14 @@ class Replica:
         A ``witness`` votes and keeps the newest log, but takes no calls, and ``state`` is not used. It is for a
         small third machine. Give it at every start of that node, and a large ``log_bytes_max`` too.
 
+        With ``forward=False`` only the leader takes ``propose``, ``read``, ``add_member`` and
+        ``remove_member``. A follower raises NotLeaderError, and no call waits for an election.
+
         ``name`` is how the others call this node; the default is its address.
 
         ``on_fatal`` is called with the error when a fault has ended this node, for instance a broken
-        disk. By then it is closed, and its methods raise FailedError.
+        disk. By then it is closed, and its methods raise FailedError. Pass ``raft.end_process`` to
+        have the process exit then.
 
         Only nodes that know the ``secret`` are let in. Of several, this node proves the first and
         believes all; "" among them lets in nodes that have none. With ``tls`` all connections are
@@ -105,6 +118,7 @@ class Replica:
         self._config.in_ticks()  # wrong times are refused now, not when a cluster lets this node in
         self._trust = _trust(secret, tls, tls_optional, transport)
         self._on_fatal = on_fatal
+        self._forward = forward
         self._boot_id = new_id()
         self._directory = Path(directory)
         # Guards the next three, while this node enters a cluster, fails or is closed.
@@ -190,7 +204,7 @@ class Replica:
             on_fatal=self._fail,
             upkeep=self._due_agreement,
         )
-        self._members = Members(node, self._trust)
+        self._members = Members(node, self._trust, forward=self._forward)
         self._listener.on_question = self._members.answer
         node.start()
         self._has_entered.set()
@@ -310,9 +324,9 @@ class Replica:
         commands = [bytes(command)]
         with self._running() as node:
             self._check_callable(node)
-            if self._machine.protocol < FORWARDING_PROTOCOL:
+            if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
                 node.read_barrier(may_follow=True)  # it may only not have applied that yet
-            may_follow = self._machine.protocol >= FORWARDING_PROTOCOL
+            may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
             while done is None:
                 with suppress(AskAgainError):  # it has waited, and there is a leader now
@@ -332,7 +346,7 @@ class Replica:
         while True:
             with self._running() as node:
                 self._check_callable(node)
-                barrier = node.read_barrier(may_follow=True)
+                barrier = node.read_barrier(may_follow=self._forward)
             with self._machine.held():
                 self._check_sound()
                 if not node.is_outdated(barrier):

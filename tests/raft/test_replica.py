@@ -6,6 +6,7 @@ import builtins
 import errno
 import re
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -485,3 +486,34 @@ def test_saved_state_of_a_later_protocol_is_refused_with_its_number(
 
     with pytest.raises(StateError, match=f"agreed on protocol {raft.PROTOCOL}"):
         StateFile(tmp_path, Words())
+
+
+@pytest.mark.slow
+def test_follower_without_forwarding_raises_not_leader_for_every_call(place: Place) -> None:
+    """As in 0.5.0, whose programs find the leader by this error."""
+    leader, _ = place.founded(forward=False)
+    follower, words = place.start(1, forward=False)
+    let_in(leader, place.addresses[1], 2)
+    assert proposed(leader, "one") == 1
+    eventually(lambda: words.all, "the follower applies")
+
+    for call in (
+        lambda: follower.propose(b"two"),
+        lambda: follower.read(lambda: words.all),
+        lambda: follower.add_member(place.addresses[2]),
+        lambda: follower.remove_member(place.addresses[1]),
+    ):
+        with pytest.raises(raft.NotLeaderError) as raised:
+            call()
+        assert raised.value.leader.node_id == place.addresses[0]
+
+    assert leader.propose(b"two") == 2
+    assert leader.read(lambda: leader.status().voters) == 2
+
+
+def test_end_process_exits_with_status_1(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("logging.shutdown", lambda: None)
+    monkeypatch.setattr("os._exit", sys.exit)
+
+    with pytest.raises(SystemExit, match="1"):
+        raft.end_process(OSError("broken disk"))
