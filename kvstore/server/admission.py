@@ -70,7 +70,8 @@ def no_room(client: Client, command: Command, argv: Argv) -> KVError | None:
     if (moved_away := store.moved_away) and command.flags & _ABOUT_KEYS:
         return moved_away
     is_write = "write" in command.flags
-    if not (is_write or "script" in command.flags):
+    # A read that is newer than some members enters the log within a transaction.
+    if not (is_write or "script" in command.flags or command.level > 1):
         return None
     level = store.agreement.level
     if level < PROGRAM.level:

@@ -289,6 +289,9 @@ def _end_writes(
     ending.ended(service, done, began_s, pending.last)
     for request in done:
         request.client.last_write_index = pending.last
+    if pending.blind:
+        for request in done:
+            request.client.async_write = pending.last, pending.term
     _answer(done)
 
 

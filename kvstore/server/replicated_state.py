@@ -175,6 +175,8 @@ class ReplicatedState:
             if not self._service.pause.holds_up(writes=True, wait_s=STOP_LOOK_S):
                 time.sleep(STOP_LOOK_S)
         last = self._client.last_write_index = done[-1].last
+        if done[-1].blind:
+            self._client.async_write = last, done[-1].term
         if self._client.cache is not None:
             own = range(last - len(done[-1].commands) + 1, last + 1)
             self._service.feeds.tracking.own_entries(self._client.cache, own)

@@ -76,7 +76,6 @@ def test_script_cannot_call_digest_until_all_nodes_know_it(
         client_of(server).eval("return redis.call('DIGEST', 'k')", 0)
 
 
-@pytest.mark.xfail(strict=True, reason="admission checks the level of writes only")
 def test_transaction_cannot_log_digest_until_all_nodes_know_it(
     server: TCPServer, node: PromptNode
 ) -> None:

@@ -12,7 +12,6 @@ from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
 LIBRARY = "#!lua name=mine\nredis.register_function('one', function() return 1 end)"
 
 
-@pytest.mark.xfail(strict=True, reason="the filter does not reach the replica yet")
 @pytest.mark.slow
 @pytest.mark.parametrize("wanted", ["functions", ""])
 def test_functions_rdb_when_asked_for_then_the_file_has_no_keys(
