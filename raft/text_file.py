@@ -12,9 +12,12 @@ from pathlib import Path
 def read_text(path: Path) -> str:
     """The text of the file. Raises OSError, or ValueError if it is not UTF-8."""
     try:
-        return without_mark(path.read_bytes()).decode()
+        text = without_mark(path.read_bytes()).decode()
     except UnicodeDecodeError as error:
         raise ValueError(f"save it as UTF-8 ({error})") from error
+    if "\0" in text:
+        raise ValueError("it has zero bytes, as UTF-16 does: save it as UTF-8")
+    return text
 
 
 def without_mark(data: bytes) -> bytes:

@@ -27,7 +27,7 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
 from raft.sockets import dial
-from raft.tls import TlsSocket
+from raft.tls import CertificateError, TlsSocket, load_authority, load_certificate
 
 LOGIN_VARIABLES: Final = (
     *("KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE"),
@@ -113,15 +113,17 @@ class Login:
     def _tls_context(self) -> ssl.SSLContext:
         """Raises AccessError: the files are ours, and no node's fault."""
         try:
+            if self.authority is not None:  # for its error, which names the cause
+                load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self.authority)
             context = ssl.create_default_context(cafile=self.authority)
             if self.certificate is not None:
-                context.load_cert_chain(self.certificate, self.key)
-        except OSError as error:  # ssl.SSLError is one
-            is_missing = isinstance(error, FileNotFoundError)
-            why = "is missing" if is_missing else f"can't be used ({error.strerror or error})"
-            files = map(str, filter(None, (self.authority, self.certificate, self.key)))
+                load_certificate(context, self.certificate, self.key)
+        except (CertificateError, OSError) as error:
+            files = filter(None, (self.authority, self.certificate, self.key))
+            missing = ", ".join(str(path) for path in files if not os.path.exists(path))
+            why = f"is missing: {missing}" if missing else f"can't be used ({error})"
             raise AccessError(
-                f"a file for TLS {why}: {', '.join(files)} (see KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY)"
+                f"a file for TLS {why} (see KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY)"
             ) from None
         return context
 

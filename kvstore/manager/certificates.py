@@ -82,7 +82,7 @@ def _authority(
                 raise TypeError("this program signs with keys of elliptic curves only")
         except (OSError, ValueError, TypeError) as error:
             raise ManagerError(
-                f"{certificate_path} exists, but its key is missing, or one of them can't be used: {error}"
+                f"{certificate_path} exists, but its key is missing ({key_path}), or one of them can't be used: {error}"
             ) from None
         now, begins, ends = (
             datetime.now(UTC),
