@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import io
 import json
 import math
@@ -683,16 +684,16 @@ def test_load_when_a_line_has_a_value_then_other_fields_do_not_take_its_place(
 ) -> None:
     """Each field that means nothing is named once. An expiry and a database count."""
     said = load(
-        {"key": "a", "value": "x", "text": "y", "ttl": 5},
-        {"key": "b", "value": 1, "base64": "eA==", "ttl": 5},
-        {"key": "c", "value": [1], "database": "sales", "expires_ms": None},
-        {"key": 4, "value": "x", "expires_ms": 4e12},
+        {"key": "a", "value": "x", "text": "y", "version": 5},
+        {"key": "b", "value": 1, "base64": "eA==", "version": 5},
+        {"key": "c", "value": [1], "database": "", "expires_ms": None},
+        {"key": 4, "value": "x", "expires_ms": "4e12"},
     )
 
     assert [value(cluster, key) for key in "abc4"] == ["x", 1, [1], "x"]
     with KVStoreClient(cluster.addresses) as client:
         assert client.ttl("4") != math.inf
-    for field in ("text", "base64", "ttl", "database", "expires_ms"):
+    for field in ("text", "base64", "version"):
         assert said.count(f"'{field}'") == 1
 
 
@@ -700,9 +701,9 @@ def test_load_when_a_line_has_a_value_then_other_fields_do_not_take_its_place(
     ("fields", "said"),
     [
         ({"key": "k", "text": 5}, "text is not text: 5"),
-        ({"key": "k", "base64": "?"}, "no JSON"),
+        ({"key": "k", "base64": "?"}, 'base64: "?" is not base64'),
         ({"key": "k", "value": 1, "database": 99}, "it is in database 99, and there are 16 here"),
-        ({"key": "k", "value": 1, "expires_ms": 60_000}, "expires_ms is a moment"),
+        ({"key": "k", "value": 1, "expires_ms": 60_000}, "expires_ms: 60000 is not a Unix time"),
         ({"key": "\ud800", "value": 1}, "no JSON"),
     ],
 )
@@ -720,8 +721,11 @@ def test_load_when_a_field_is_wrong_then_the_line_is_bad(
         (b"SQLite format 3\0" + bytes(100), "is a backup: create a new cluster"),
         (b"REDIS0010" + bytes(100), "is a dump of Redis, but it is cut off"),
         (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "is a log of Redis: import from the running Redis"),
-        # PowerShell writes such files.
-        ('{"key": "a", "value": 1}\n'.encode("utf-16"), "save it as UTF-8"),
+        ('{"key": "a", "value": 1}\n'.encode("utf-16")[:-1], "save it as UTF-8"),
+        (gzip.compress(b'{"key": "a", "value": 1}\n', mtime=0)[:-9], "can't be decompressed"),
+        (gzip.compress(b"SQLite format 3\0", mtime=0), "is a backup"),
+        (b"PK\x03\x04", "is a zip file: unpack it"),
+        (b'[\n{"key": "a", "value": 1},\n{"key": ', "JSON array, but at line 3 it is cut off"),
     ],
 )
 def test_load_when_the_file_is_something_else_then_names_the_way_for_it(
@@ -733,6 +737,55 @@ def test_load_when_the_file_is_something_else_then_names_the_way_for_it(
     assert run(cluster, "--load", str(file)) == 1
 
     assert said in capsys.readouterr().err
+
+
+OBJECTS: list[dict[str, object]] = [
+    {"key": "a", "value": 'é ] } "\n'},
+    {"key": "b", "value": {"c": [1, {}]}},
+]
+LINES = "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in OBJECTS)
+SAVED = {
+    "BOM and CRLF": ("\ufeff\n" + LINES).replace("\n", "\r\n").encode(),
+    "CR": LINES.replace("\n", "\r").encode(),
+    "UTF-16": LINES.encode("utf-16"),
+    "UTF-16 without BOM": LINES.encode("utf-16-be"),
+    "gzip": gzip.compress(LINES.encode()),
+    "commas": LINES.replace("\n", ",\n").encode(),
+    "array": json.dumps(OBJECTS).encode(),
+    "indented objects": "\n".join(json.dumps(each, indent=2) for each in OBJECTS).encode(),
+    "all of it": gzip.compress(json.dumps(OBJECTS, indent=2).encode("utf-16")),
+}
+
+
+@pytest.mark.parametrize("form", SAVED)
+def test_load_when_the_file_was_saved_in_another_form_then_stores_the_same(
+    cluster, tmp_path: Path, form: str
+) -> None:
+    file = tmp_path / "data"
+    file.write_bytes(SAVED[form])
+
+    assert run(cluster, "--load", str(file)) == 0
+
+    assert [value(cluster, key) for key in "ab"] == [each["value"] for each in OBJECTS]
+    assert [*tmp_path.iterdir()] == [file]
+
+
+@pytest.mark.parametrize("first", ["{", "[1]", '{"key": "a', "key,value"])
+def test_load_when_the_first_line_is_bad_then_stores_the_others(cluster, load, first: str) -> None:
+    assert "Stored 2 of 3 lines" in load(first, *pairs(2), exit_status=1)
+
+
+def test_load_when_a_dump_has_a_log_beside_it_then_warns_even_if_that_is_older(
+    cluster, tmp_path: Path, capsys
+) -> None:
+    dump, log = tmp_path / "dump.rdb", tmp_path / "appendonly.aof"
+    dump.write_bytes(b"REDIS0011\x00\x01k\x01v\xff" + bytes(8))
+    log.write_bytes(b"*1\r\n$5\r\nMULTI\r\n")
+    os.utime(log, (1, 1))
+
+    assert run(cluster, "--load", str(dump)) == 0
+
+    assert f"may lack writes that only the append-only file {log} has" in capsys.readouterr().out
 
 
 def test_load_when_a_dump_has_a_type_that_nobody_knows_then_the_keys_before_it_are_stored(
@@ -781,7 +834,10 @@ def test_load_when_a_line_is_long_then_it_may_take_longer(load, monkeypatch) -> 
 def test_load_when_a_line_is_long_then_it_gets_into_the_same_database(
     cluster: FakeCluster, tmp_path: Path, monkeypatch
 ) -> None:
-    """As with ``--nodes redis://HOST:PORT/3``. Long lines have a client of their own."""
+    """As with ``--nodes redis://HOST:PORT/3``. Long lines have a client of their own.
+
+    A line that names database 0 gets into that.
+    """
     chosen: list[int] = []
     in_database = KVStoreClient.in_database
 
@@ -792,8 +848,9 @@ def test_load_when_a_line_is_long_then_it_gets_into_the_same_database(
     monkeypatch.setattr(KVStoreClient, "in_database", noted)
     with KVStoreClient(cluster.addresses, database=3) as client:
         load_file(client, jsonl(tmp_path, {"key": "long", "value": "x" * 2_000_000}), None)
+        load_file(client, jsonl(tmp_path, {"key": "k", "value": 1, "database": 0}), None)
 
-    assert chosen == [3]
+    assert chosen == [3, 0]
 
 
 def test_load_when_a_node_refuses_a_line_then_it_counts_as_bad(cluster: FakeCluster, load) -> None:

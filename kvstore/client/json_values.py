@@ -7,16 +7,25 @@
 Bytes that are no text stand there as ``{"base64": "..."}``. An object can't have such names, nor one of
 them twice: then it is a list of pairs, ``[[name, value], ...]``.
 
-``kvstore/manager/transfer.py`` writes these fields, and ``kvstore/client/loader.py`` reads them.
+``kvstore/manager/transfer.py`` writes these fields, and ``kvstore/client/json_lines.py`` reads them.
 """
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from math import isfinite
-from typing import Final, cast
+from typing import Final, TypeVar, cast
 
+from kvstore.client.json_fields import (
+    all_pairs,
+    from_base64,
+    is_blank,
+    score,
+    shown,
+    unix_ms,
+    whole_number,
+)
 from kvstore.data.rdb import (
     Content,
     ExpiringHashValue,
@@ -32,8 +41,10 @@ from kvstore.data.rdb import (
 from kvstore.data.stream_ids import format_id, parse_id
 from kvstore.errors import BadRequestError
 
-_KINDS: Final = ("list", "set", "hash", "sorted_set", "stream")
-_DEADLINES: Final = "fields_expire_ms"
+T = TypeVar("T")
+
+KINDS: Final = ("list", "set", "hash", "sorted_set", "stream")
+DEADLINES: Final = "fields_expire_ms"
 _WHOLE_MAX: Final = 2**53  # beyond it, a float can't tell neighbours apart
 
 # ---- Writing -------------------------------------------------------------------------------------
@@ -51,10 +62,10 @@ def to_json(content: Content) -> dict[str, object]:
         case ExpiringHashValue():
             return {
                 "hash": _object((name, _text(value)) for name, value, _ in content),
-                _DEADLINES: _object((name, ms) for name, _, ms in content if ms),
+                DEADLINES: _object((name, ms) for name, _, ms in content if ms),
             }
         case SortedSetValue():
-            return {"sorted_set": _object((name, _score(score)) for name, score in content)}
+            return {"sorted_set": _object((name, _score(number)) for name, number in content)}
         case StreamValue():
             return {"stream": _stream(content)}
     raise TypeError("a string is no collection")
@@ -73,10 +84,10 @@ def _object(pairs: Iterable[tuple[bytes, object]]) -> object:
     return dict(cast("list[tuple[str, object]]", texts)) if len(names) == len(texts) else texts
 
 
-def _score(score: float) -> object:
-    if not isfinite(score):
-        return str(score)
-    return int(score) if score.is_integer() and abs(score) < _WHOLE_MAX else score
+def _score(number: float) -> object:
+    if not isfinite(number):
+        return str(number)
+    return int(number) if number.is_integer() and abs(number) < _WHOLE_MAX else number
 
 
 def _stream(stream: StreamValue) -> dict[str, object]:
@@ -119,20 +130,11 @@ def _id(number: int) -> str:
 # ---- Reading -------------------------------------------------------------------------------------
 
 
-def collection_fields(found: Mapping[str, object]) -> dict[str, object]:
-    """Those fields of an object that stand for a collection."""
-    names = [kind for kind in _KINDS if kind in found][:1]
-    if names == ["hash"] and _DEADLINES in found:
-        names.append(_DEADLINES)
-    return {name: found[name] for name in names}
-
-
-def from_json(fields: Mapping[str, object]) -> Content:
-    """The collection that ``collection_fields`` has found. Raises BadRequestError."""
-    kind, value = next(iter(fields.items()))
-    shown = kind.replace("_", " ")
+def from_json(kind: str, value: object, deadlines: object = None) -> Content:
+    """The collection in the field ``kind``; for a hash with its fields' deadlines. Raises BadRequestError."""
+    name = kind.replace("_", " ")
     if value in ([], {}) and kind != "stream":
-        raise BadRequestError(f"a {shown} can't be empty")
+        raise BadRequestError(f"a {name} can't be empty")
     try:
         match kind:
             case "list":
@@ -140,95 +142,119 @@ def from_json(fields: Mapping[str, object]) -> Content:
             case "set":
                 return SetValue(dict.fromkeys(map(_bytes, _elements(value))))
             case "hash":
-                pairs = {name: _bytes(its_value) for name, its_value in _pairs(value)}
-                ends = {name: _whole(ms) for name, ms in _pairs(fields.get(_DEADLINES, {}))}
-                if not ends:
-                    return HashValue(pairs.items())
-                return ExpiringHashValue((*pair, ends.get(pair[0], 0)) for pair in pairs.items())
+                return _read_hash(value, deadlines)
             case "sorted_set":
-                return SortedSetValue(
-                    {name: _number(score) for name, score in _pairs(value)}.items()
-                )
+                return SortedSetValue(_mapping(value, score).items())
             case _:
-                return _read_stream(_members(value))
+                return _read_stream(value)
     except KeyError as error:
-        raise BadRequestError(f"this is no {shown}: {error} is missing") from error
+        raise BadRequestError(f"this is no {name}: {error} is missing") from error
     except (TypeError, ValueError) as error:
-        raise BadRequestError(f"this is no {shown}: {error!s:.80}") from error
+        raise BadRequestError(f"this is no {name}: {error}") from error
 
 
 def _bytes(value: object) -> bytes:
     if isinstance(value, dict) and "base64" in value:
-        return base64.b64decode(value["base64"], validate=True)
+        return from_base64(_members(value, "base64")["base64"])
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise TypeError(f"{value!r:.40} is neither text nor a number")
+        raise TypeError(f"{shown(value)} is neither text nor a number")
     return str(value).encode()
 
 
 def _elements(value: object) -> list[object]:
     if not isinstance(value, list):
-        raise TypeError("not in brackets")
+        raise TypeError(f"{shown(value)} is not in brackets")
     return value
 
 
-def _members(value: object) -> dict[str, object]:
+def _members(value: object, *names: str) -> dict[str, object]:
+    """The members of an object that are not null. It may have only these names, each one once."""
     if not isinstance(value, dict):
-        raise TypeError("not in braces")
-    return value
+        raise TypeError(f"{shown(value)} is not in braces")
+    for name, member in all_pairs(value):
+        if name not in names:
+            raise ValueError(f"{shown(name)} is not one of {', '.join(names)}")
+        if member is not value[name] and member != value[name]:
+            raise ValueError(f"{name} comes twice, with different values")
+    return {name: member for name, member in value.items() if member is not None}
 
 
-def _pairs(value: object) -> Iterable[tuple[bytes, object]]:
-    pairs = value.items() if isinstance(value, dict) else map(_elements, _elements(value))
-    return [(_bytes(name), its_value) for name, its_value in pairs]
+def _pairs(value: object) -> Iterator[tuple[bytes, object]]:
+    for pair in all_pairs(value) if isinstance(value, dict) else map(_elements, _elements(value)):
+        if len(pair) != 2:
+            raise ValueError(f"{shown(pair)} is not a pair of a name and a value")
+        yield _bytes(pair[0]), pair[1]
 
 
-def _number(value: object) -> float:
-    if not isinstance(value, str | int | float):
-        raise TypeError(f"{value!r:.40} is no number")
-    return float(value)
+def _mapping(value: object, read: Callable[[object], T]) -> dict[bytes, T]:
+    """The pairs of an object or a list, in which no name may have two different values."""
+    found: dict[bytes, T] = {}
+    for name, raw in _pairs(value):
+        if found.setdefault(name, its_value := read(raw)) != its_value:
+            raise ValueError(f"{shown(_text(name))} comes twice, with different values")
+    return found
 
 
-def _whole(value: object) -> int:
-    if not isinstance(value, int) or value < 0:
-        raise TypeError(f"{value!r:.40} is no whole number")
-    return value
+def _read_hash(value: object, deadlines: object) -> Content:
+    pairs = _mapping(value, _bytes)
+    try:
+        ends = {} if is_blank(deadlines) else _mapping(deadlines, _read_deadline)
+        if unknown := ends.keys() - pairs.keys():
+            raise ValueError(f"{shown(_text(min(unknown)))} is not a field of the hash")
+    except (TypeError, ValueError) as error:
+        raise BadRequestError(f"{DEADLINES}: {error}") from error
+    if not any(ends.values()):
+        return HashValue(pairs.items())
+    return ExpiringHashValue((*pair, ends.get(pair[0], 0)) for pair in pairs.items())
+
+
+def _read_deadline(value: object) -> int:
+    return 0 if is_blank(value) or (type(value) is int and not value) else unix_ms(value)
 
 
 def _read_id(value: object) -> int:
-    return parse_id(_bytes(value))
+    try:
+        return parse_id(_bytes(value))
+    except BadRequestError:
+        raise ValueError(f"{shown(value)} is not an id, such as 5-1") from None
 
 
-def _read_stream(fields: dict[str, object]) -> StreamValue:
-    entries = [*map(_read_entry, map(_members, _elements(fields["entries"])))]
+def _read_stream(value: object) -> StreamValue:
+    fields = _members(value, "entries", "last_id", "last_deleted_id", "entries_added", "groups")
+    entries = [*map(_read_entry, _elements(fields["entries"]))]
     last_id = fields.get("last_id")
     return StreamValue(
         entries,
         max((number for number, _ in entries), default=0) if last_id is None else _read_id(last_id),
         _read_id(fields.get("last_deleted_id", "0-0")),
-        _whole(fields.get("entries_added", len(entries))),
-        [*map(_read_group, map(_members, _elements(fields.get("groups", []))))],
+        whole_number(fields.get("entries_added", len(entries))),
+        [*map(_read_group, _elements(fields.get("groups", [])))],
     )
 
 
-def _read_entry(fields: dict[str, object]) -> StreamEntry:
+def _read_entry(entry: object) -> StreamEntry:
+    fields = _members(entry, "id", "fields")
     words = [word for name, value in _pairs(fields["fields"]) for word in (name, _bytes(value))]
     return _read_id(fields["id"]), words
 
 
-def _read_group(fields: dict[str, object]) -> Group:
+def _read_group(value: object) -> Group:
+    fields = _members(value, "name", "last_id", "entries_read", "consumers_seen_ms", "pending")
     count = fields.get("entries_read")
     return Group(
         _bytes(fields["name"]),
         _read_id(fields["last_id"]),
-        None if count is None else _whole(count),
-        {name: _whole(ms) for name, ms in _pairs(fields.get("consumers_seen_ms", {}))},
-        [
-            Pending(
-                _read_id(each["id"]),
-                _whole(each["delivered_ms"]),
-                _whole(each["deliveries"]),
-                _bytes(each["consumer"]),
-            )
-            for each in map(_members, _elements(fields.get("pending", [])))
-        ],
+        None if count is None else whole_number(count),
+        _mapping(fields.get("consumers_seen_ms", {}), whole_number),
+        [*map(_read_pending, _elements(fields.get("pending", [])))],
+    )
+
+
+def _read_pending(value: object) -> Pending:
+    fields = _members(value, "id", "consumer", "delivered_ms", "deliveries")
+    return Pending(
+        _read_id(fields["id"]),
+        whole_number(fields["delivered_ms"]),
+        whole_number(fields["deliveries"]),
+        _bytes(fields["consumer"]),
     )

@@ -7,11 +7,9 @@ A batch may be stored twice, which changes nothing.
 
 from __future__ import annotations
 
-import base64
 import codecs
 import json
 import os
-import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -20,16 +18,18 @@ from dataclasses import asdict, dataclass
 from hashlib import blake2b
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
-from kvstore.client import KVStoreClient, json_values, rdb_file
+from kvstore.client import KVStoreClient, rdb_file
+from kvstore.client.append_only import find_log
+from kvstore.client.input_file import LoadError as LoadError
+from kvstore.client.input_file import open_input
+from kvstore.client.json_lines import parse_entry
 from kvstore.client.screen import escaped_line, steady, steady_console
 from kvstore.client.set_requests import Request, requests_to_set
-from kvstore.data.rdb import Content, RdbError
+from kvstore.data.rdb import RdbError
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.arguments import DATABASES, parse_database, printable
-from kvstore.protocol.values import SpelledFloat, text_or_json_bytes
-from raft.json_input import DEPTH_MAX, parse_json
+from kvstore.protocol.arguments import DATABASES, printable
 
 BATCH_LINES_MAX: Final = 500
 BATCH_BYTES_MAX: Final = 1024 * 1024
@@ -37,14 +37,8 @@ REPORT_EVERY_S: Final = 2.0
 FAULTS_SHOWN_MAX: Final = 5
 NOTES_SHOWN_MAX: Final = 20
 LARGE_VALUE_TIMEOUT_S: Final = 600.0  # for as long a value of 64 MiB may take on a slow link
-_BACKUP_BEGINS: Final = b"SQLite format 3\0"
-_LOG_BEGINS: Final = re.compile(rb"\*\d+\r\n\$|#TS:")
 
 Say = Callable[[str], object]
-
-
-class LoadError(Exception):
-    """The file can't be loaded as it is; the message says what to do."""
 
 
 @dataclass
@@ -104,36 +98,37 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, say: Say = pr
     saved = LoadPosition.resume(progress_path, str(status["cluster_id"]), say)
     databases = databases_of(status)
     with ExitStack() as to_close:
-        file = to_close.enter_context(path.open("rb"))
+        file = to_close.enter_context(open_input(path))
         is_dump = rdb_file.begins_dump(file.read(len(rdb_file.MAGIC)))
         file.seek(0)
-        if log := rdb_file.newer_log(path):
-            say(f"{path} lacks what Redis has written to {log} since.")
+        if is_dump and (log := find_log(path)):
+            say(
+                f"Warning: {path} may lack writes that only the append-only file {log.path} has. If Redis ran "
+                f"with appendonly yes, {rdb_file.HOW_TO_READ_A_LOG}."
+            )
         position, digest = _begin(file, path, saved, say)
         started_s, stored_before = time.monotonic(), position.stored
-        advance = to_close.enter_context(_meter(path.stat().st_size, position, say))
+        advance = to_close.enter_context(_meter(os.fstat(file.fileno()).st_size, position, say))
         position.save(progress_path)  # if that can't be done, better say so before the first key
         left_out = path.with_name(path.name + ".left-out.jsonl")
         if not position.bad:
             left_out.unlink(missing_ok=True)
         to_close.enter_context(_damage_told(path, position))
-        clients = {(0, False): client}
+        clients = {(client.database, False): client}
         noted: set[str] = set()
-        lines = _keys(file, position) if is_dump else (_parse(line, key_field) for line in file)
+        parsed = (_parse(line, key_field, client.database) for line in file)
+        lines = _keys(file, position) if is_dump else parsed
         for batch in _batches(_storable(line, databases) for line in lines):
-            there = batch[0].database
+            there = batch[0].database or (client.database if is_dump else 0)
             number = there if there < databases else 0  # nothing is stored of the others
             is_long = len(batch[0].raw) > BATCH_BYTES_MAX
             which = number, is_long
             if which not in clients:
                 timeout_s = LARGE_VALUE_TIMEOUT_S if is_long else None
                 clients[which] = to_close.enter_context(
-                    client.in_database(number or client.database, timeout_s=timeout_s)
+                    client.in_database(number, timeout_s=timeout_s)
                 )
-            for note in sorted({note for line in batch for note in line.notes} - noted):
-                if len(noted) < NOTES_SHOWN_MAX:
-                    say(note)
-                noted.add(note)
+            _tell_notes(batch, noted, say)
             _store(clients[which], batch, position, left_out, say)
             for line in batch:
                 digest.update(line.raw)
@@ -147,6 +142,15 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, say: Say = pr
         f" ({(position.stored - stored_before) / max(elapsed_s, 1e-9):,.0f} {unit}/s)."
     )
     return position.bad == 0
+
+
+def _tell_notes(batch: Iterable[_Line], noted: set[str], say: Say) -> None:
+    """Show the notes that are not in ``noted`` yet, up to a limit, and add them to it."""
+    for note in sorted({note for line in batch for note in line.notes} - noted):
+        if len(noted) > NOTES_SHOWN_MAX:
+            return
+        say(note if len(noted) < NOTES_SHOWN_MAX else "(and more such notes, which are not shown)")
+        noted.add(note)
 
 
 @contextmanager
@@ -165,16 +169,8 @@ def _begin(
 ) -> tuple[LoadPosition, blake2b]:
     """Go to the saved position if the file is the same up to there; else to the beginning.
 
-    Returns the position, and the digest of what is before it. Raises LoadError.
+    Returns the position, and the digest of what is before it.
     """
-    beginning = file.read(len(_BACKUP_BEGINS))
-    if beginning.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise LoadError(f"{path} is UTF-16: save it as UTF-8.")
-    if _LOG_BEGINS.match(beginning) or path.suffix == ".aof":
-        raise LoadError(f"{path} is a log of Redis: {rdb_file.HOW_TO_READ_A_LOG}.")
-    if beginning == _BACKUP_BEGINS:
-        raise LoadError(f"{path} is a backup: create a new cluster from it with --action restore.")
-    file.seek(0)
     digest = blake2b(digest_size=16)
     while data := file.read(min(BATCH_BYTES_MAX, saved.offset - file.tell())):
         digest.update(data)
@@ -197,7 +193,7 @@ class _Line(NamedTuple):
     key: bytes = b""
     requests: Sequence[Request] = ()  # that store it, one after the other
     fault: str = ""
-    database: int = 0  # 0: that of the client
+    database: int = 0  # in a dump, 0 stands for that of the client
     notes: frozenset[str] = frozenset()  # sentences that are said once
     name: str = ""  # for faults; else it is called by its number
     keys: int = 1  # 0: a library of functions, which is no key
@@ -240,133 +236,18 @@ def _storable(line: _Line, databases: int) -> _Line:
     return line._replace(requests=(), fault=line.fault or fault)
 
 
-def _parse(raw: bytes, key_field: str | None) -> _Line:
-    if not raw.strip():
-        return _Line(raw)
+def _parse(raw: bytes, key_field: str | None, database: int) -> _Line:
+    """A line of JSON. Its key goes into ``database`` unless it names another one."""
+    if not raw.removeprefix(codecs.BOM_UTF8).strip():
+        return _Line(raw, database=database)
     try:
-        text = raw.decode("utf-8-sig").strip()
-        found = parse_json(text, depth_max=DEPTH_MAX + 1)  # the value may have the full depth
-        if not isinstance(found, dict) or (key_field is not None and key_field not in found):
-            return _Line(raw, fault=f"no object with {key_field or 'key and value'}")
-        if key_field is None:
-            return _parse_fields(raw, found, text)
-        text_or_json_bytes(found)  # raises ValueError for what is no JSON
-        key = _key(found[key_field])
-        return _Line(raw, key, requests_to_set(key, text.encode()))
+        entry = parse_entry(raw, key_field, time.time_ns() // 1_000_000)
+        requests = requests_to_set(entry.key, entry.content, entry.expires_ms)
     except BadRequestError as error:
-        return _Line(raw, fault=str(error))
-    except (ValueError, RecursionError) as error:
-        return _Line(raw, fault=f"no JSON: {error}")
-
-
-# The fields that only an export has (``kvstore/manager/transfer.py``), and their types. The first two stand
-# in the place of "value", and so do those of collections (``kvstore/client/json_values.py``).
-_EXPORTED: Final = {
-    "text": str,
-    "base64": str,
-    "key_base64": str,
-    "database": int,
-    "expires_ms": int,
-}
-# Before 1973. Whoever writes such a number means how long, not when.
-_EXPIRES_MS_MIN: Final = 10**11
-
-
-def _parse_fields(raw: bytes, found: dict[str, Any], text: str) -> _Line:
-    """The requests that an object with fields stands for. Raises BadRequestError or ValueError."""
-    exported = {name: _whole(found[name]) for name in _EXPORTED.keys() & found.keys()}
-    if "value" in found:
-        # Then it counts, and what is no part of an export is somebody's own.
-        exported = {
-            name: value
-            for name, value in exported.items()
-            if name not in ("text", "base64") and type(value) is _EXPORTED[name]
-        }
-    for name, value in exported.items():
-        if type(value) is not _EXPORTED[name]:
-            kind = "text" if _EXPORTED[name] is str else "a whole number"
-            raise BadRequestError(f"{name} is not {kind}: {value!r:.40}")
-    if "key" in found:
-        key = _key(found["key"])
-        exported.pop("key_base64", None)
-    elif "key_base64" in exported:
-        key = base64.b64decode(exported["key_base64"], validate=True)
-    else:
-        raise BadRequestError("no object with key and value")
-    is_plain = "value" in found or "text" in exported or "base64" in exported
-    collection = {} if is_plain else json_values.collection_fields(found)
-    unknown = found.keys() - exported.keys() - collection.keys() - {"key", "value"}
-    notes = {f"The field {field!r:.40} means nothing here and is left out." for field in unknown}
-    content: Content
-    if "value" in found:
-        content = _value(found["value"], text, notes)
-    elif "text" in exported:
-        content = exported["text"].encode()
-    elif "base64" in exported:
-        content = base64.b64decode(exported["base64"], validate=True)
-    elif collection:
-        content = json_values.from_json(collection)
-    else:
-        raise BadRequestError("no object with key and value")
-    expires_ms = exported.get("expires_ms", 0)
-    if "expires_ms" in exported and expires_ms < _EXPIRES_MS_MIN:
-        raise BadRequestError("expires_ms is a moment, in milliseconds of Unix time")
-    return _Line(
-        raw,
-        key,
-        requests_to_set(key, content, expires_ms),
-        database=parse_database(b"%d" % exported.get("database", 0)),
-        notes=frozenset(notes),
-    )
-
-
-def _whole(value: Any) -> Any:
-    """3 for 3.0, as many programs write whole numbers."""
-    return int(value) if isinstance(value, float) and value.is_integer() else value
-
-
-def _key(key: object) -> bytes:
-    """The key as bytes. Raises BadRequestError or ValueError."""
-    if isinstance(key, bool) or not isinstance(key, str | int):
-        raise BadRequestError(f"the key is neither text nor a whole number: {key!r:.40}")
-    return str(key).encode()
-
-
-def _value(value: object, text: str, notes: set[str]) -> bytes:
-    """Raises ValueError for what is no JSON. Documents with NaN are taken: old exports have some."""
-    if isinstance(value, dict | list):
-        try:
-            text_or_json_bytes(value)
-        except ValueError:
-            notes.add("A document with NaN or Infinity is no JSON: it is stored as text.")
-        # Store the file's own spelling: Python would cut long decimals and make 1.10 into 1.1.
-        return _member(text, "value").encode()
-    if isinstance(value, float):
-        value = SpelledFloat(_member(text, "value"))
-    return text_or_json_bytes(value)
-
-
-_JSON: Final = json.JSONDecoder()
-_BLANKS: Final = re.compile(r"\s*")
-
-
-def _member(document: str, name: str) -> str:
-    """A member of a JSON object as the text spells it. The last one if the name comes twice."""
-    found = ""
-    at = document.index("{")
-    while document[at] != "}":
-        key, at = _JSON.raw_decode(document, _after_blanks(document, at + 1))
-        start = _after_blanks(document, document.index(":", at) + 1)
-        _, at = _JSON.raw_decode(document, start)
-        if key == name:
-            found = document[start:at]
-        at = _after_blanks(document, at)
-    return found
-
-
-def _after_blanks(text: str, at: int) -> int:
-    found = _BLANKS.match(text, at)
-    return found.end() if found else at
+        return _Line(raw, fault=str(error), database=database)
+    if entry.database is not None:
+        database = entry.database
+    return _Line(raw, entry.key, requests, database=database, notes=entry.notes)
 
 
 # ---- Batches -------------------------------------------------------------------------------------

@@ -13,8 +13,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from mmap import ACCESS_READ, mmap
-from pathlib import Path
+from mmap import mmap
 from typing import Final, NamedTuple
 
 from kvstore.client.screen import escaped_line
@@ -94,25 +93,6 @@ def saved_s(data: mmap) -> int:
             if name == b"ctime":
                 return int(value)
     return 0
-
-
-def newer_log(path: Path) -> Path | None:
-    """The log of a Redis with ``appendonly yes`` that lies beside its dump, and has later writes.
-
-    Redis itself would read that, and not the dump. Copies may have later times than what they are of. None also
-    if the file is no dump.
-    """
-    with path.open("rb") as file:
-        if not begins_dump(file.read(len(MAGIC))):
-            return None
-        with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-            began_s = saved_s(data) or sys.maxsize
-    ended_s = path.stat().st_mtime
-    for log in sorted([*path.parent.glob("*.aof"), *path.parent.glob("*/*.aof")]):
-        found = log.stat()
-        if found.st_size and (found.st_mtime > ended_s or int(found.st_mtime) > began_s):
-            return log
-    return None
 
 
 def records(data: mmap, start: int, database: int) -> Iterator[Record]:

@@ -8,7 +8,7 @@ An export is made of a backup, so it is the state of one moment, with all databa
     {"key": "jobs", "list": ["a", "b"]}                 a collection, see ``kvstore/client/json_values.py``
     {..., "database": 3, "expires_ms": 1797850757000}   if it is not 0; if it expires, in Unix time
 
-``kvstore/client/loader.py`` reads these lines, for ``--action import`` and ``example_client.py --load``.
+``kvstore/client/json_lines.py`` reads these lines, for ``--action import`` and ``example_client.py --load``.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from io import TextIOWrapper
 from pathlib import Path
 
 from kvstore.client import KVStoreClient, rdb_file
+from kvstore.client.append_only import find_log
 from kvstore.client.json_values import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
@@ -115,6 +116,11 @@ def take_over(
     out.
     """
     path = Path(source)
+    if "://" not in source and path.is_dir():
+        raise ManagerError(
+            f"{path} is a directory: name a file in it, such as dump.rdb. For an append-only file, "
+            f"{rdb_file.HOW_TO_READ_A_LOG}"
+        )
     if "://" in source or not path.is_file():
         redis_import.copy(source, nodes, login, report, force=force)
         return
@@ -135,8 +141,10 @@ def take_over(
 
 def _check_not_old(path: Path) -> None:
     """Raises ManagerError for a dump of Redis that lacks what was written later. Raises OSError."""
-    if log := rdb_file.newer_log(path):
+    with path.open("rb") as file:
+        is_dump = rdb_file.begins_dump(file.read(len(rdb_file.MAGIC)))
+    if is_dump and (log := find_log(path)) and log.seems_newer:
         raise ManagerError(
-            f"{path} is outdated: Redis has written to {log} since, and would read that file itself. "
-            f"So {rdb_file.HOW_TO_READ_A_LOG}. To import the old data all the same, add --force"
+            f"{path} seems outdated: the append-only file {log.path} is newer, and Redis would read that. "
+            f"So {rdb_file.HOW_TO_READ_A_LOG}. To import the dump all the same, add --force"
         )

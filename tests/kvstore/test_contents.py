@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client import set_requests
-from kvstore.client.json_values import collection_fields, from_json, to_json
+from kvstore.client.json_lines import parse_entry
+from kvstore.client.json_values import from_json, to_json
 from kvstore.data.dump import decode_dump
 from kvstore.data.rdb import (
     Content,
@@ -34,11 +35,12 @@ _maps = st.dictionaries(_words, _words, min_size=1)
 
 @pytest.mark.slow
 @given(
-    st.sampled_from([value for value in VALUES.values() if not isinstance(value, bytes)])
+    st.sampled_from([v for v in VALUES.values() if not isinstance(v, bytes | ExpiringHashValue)])
+    | st.just(ExpiringHashValue([(b"a", b"a", 0), (b"b", b"b", 5 * 10**12)]))
     | st.lists(_words, min_size=1).map(ListValue)
     | st.sets(_words, min_size=1).map(SetValue)
     | _maps.map(lambda pairs: HashValue(pairs.items()))
-    | _maps.map(lambda pairs: ExpiringHashValue((*pair, 5) for pair in pairs.items()))
+    | _maps.map(lambda pairs: ExpiringHashValue((*pair, 5 * 10**12) for pair in pairs.items()))
     | st.dictionaries(_words, st.floats(allow_nan=False), min_size=1).map(
         lambda m: SortedSetValue(m.items())
     )
@@ -48,7 +50,7 @@ def test_collection_comes_back_from_json(content: Content) -> None:
     """Also names that are no text, and fields that an entry has twice."""
     text = json.dumps({"key": "k", **to_json(content)}, allow_nan=False)
 
-    assert from_json(collection_fields(json.loads(text))) == content
+    assert parse_entry(text.encode(), None, 0).content == content
 
 
 def _stream(words: list[bytes]) -> StreamValue:
@@ -72,7 +74,7 @@ def _stream(words: list[bytes]) -> StreamValue:
 )
 def test_json_that_is_no_collection_is_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(BadRequestError):
-        from_json(collection_fields(wrong))
+        from_json(*wrong.popitem())
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ from typing import cast
 
 import pytest
 
-from kvstore.client.rdb_file import LibraryCode, check, newer_log, records
+from kvstore.client.append_only import find_log
+from kvstore.client.rdb_file import LibraryCode, check, records
 from kvstore.data.crc64 import crc64
 from kvstore.data.rdb import HashValue, RdbError
 from tests.support.rdb_values import VALUES
@@ -137,17 +138,39 @@ def test_dump_that_ends_within_a_key_is_refused(data: mmap) -> None:
         [*records(cast(mmap, data[:100]), 0, 0)]
 
 
-def test_dump_when_a_log_beside_it_is_newer_then_that_is_found(tmp_path: Path) -> None:
-    """As Redis leaves it with appendonly, and no saves. A copy may be newer than what it is of."""
-    path, log = tmp_path / "dump.rdb", tmp_path / "appendonlydir" / "appendonly.aof.1.incr.aof"
-    path.write_bytes(b"REDIS0010\xfa\x05ctime\x04" + b"1000" + b"\xff" + bytes(8))
-    log.parent.mkdir()
+_DUMP = b"REDIS0010\xfa\x05ctime\x04" + b"1000" + b"\xff" + bytes(8)
+
+
+@pytest.mark.parametrize("name", ["appendonly.aof", "appendonlydir/appendonly.aof.1.incr.aof"])
+def test_dump_when_a_log_is_beside_it_then_that_is_found_whatever_its_time(
+    tmp_path: Path, name: str
+) -> None:
+    """Times only tell whether it seems newer. A copy may be newer than what it is of."""
+    path, log = tmp_path / "dump.rdb", tmp_path / name
+    path.write_bytes(_DUMP)
+    log.parent.mkdir(exist_ok=True)
     log.write_bytes(b"*1\r\n$5\r\nMULTI\r\n")
-    newer = {}
-    for times in ((1000, 999), (1000, 1000.5), (5000, 4000), (1001, 1000)):
+    found = []
+    for times in ((1000, 999), (1000, 1000), (1000, 1000.5), (5000, 4000), (1001, 1000)):
         for file, time_s in zip((path, log), times, strict=True):
             os.utime(file, (time_s, time_s))
-        newer[times] = newer_log(path) == log
-    assert [*newer.values()] == [False, True, True, False]
+        found.append(find_log(path))
+    assert found == [(log, is_newer) for is_newer in (False, False, True, True, False)]
     log.write_bytes(b"")
-    assert newer_log(path) is None
+    assert find_log(path) is None
+
+
+def test_dump_when_the_log_was_rewritten_then_its_base_is_found(tmp_path: Path) -> None:
+    """The base itself has all data, as long as its increment is empty."""
+    path, base = tmp_path / "dump.rdb", tmp_path / "appendonlydir/appendonly.aof.2.base.rdb"
+    increment = base.with_name("appendonly.aof.2.incr.aof")
+    base.parent.mkdir()
+    path.write_bytes(_DUMP)
+    base.write_bytes(_DUMP)
+    increment.touch()
+
+    assert find_log(path) == (base, False)
+    assert find_log(base) is None
+    increment.write_bytes(b"*1\r\n$5\r\nMULTI\r\n")
+    os.utime(increment, (1, 1))
+    assert find_log(base) == (increment, True)

@@ -1,0 +1,187 @@
+"""Opens a file for the loader, however it was saved.
+
+The loader reads UTF-8 with one JSON object on each line, or a dump of Redis. A file that is compressed, is
+UTF-16, or has its objects in an array or over several lines is converted into a temporary file first. The
+same file always gives the same bytes, so an interrupted load resumes as in any other.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+import shutil
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
+from mmap import ACCESS_READ, mmap
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import BinaryIO, Final
+
+from kvstore.client import rdb_file
+
+_CHUNK_BYTES: Final = 1024**2
+_BEGINNING_BYTES: Final = 16
+_BACKUP: Final = b"SQLite format 3\0"
+_APPEND_ONLY_FILE: Final = re.compile(rb"\*\d+\r\n\$|#TS:")
+# The module that reads each format, by the first bytes. Some builds of Python lack bz2 or lzma.
+_COMPRESSIONS: Final = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "lzma"}
+_ARCHIVES: Final = {b"PK\x03\x04": "a zip file", b"\x28\xb5\x2f\xfd": "compressed by zstd"}
+# A string, or a single character that matters for the structure. Strings can't have line breaks.
+_TOKEN: Final = re.compile(rb'"(?:[^"\\\r\n]++|\\.)*+"|[\[\]{}"]')
+_BETWEEN_OBJECTS: Final = re.compile(rb"(?:[\s,\x1e]|\xef\xbb\xbf)*+")
+_END_OF_LINE: Final = re.compile(rb"[ \t\r]*+(?:\n|\Z)")
+_LINE_BREAK: Final = re.compile(rb"[\r\n]\s*")
+
+
+class LoadError(Exception):
+    """The file can't be loaded as it is; the message says what to do."""
+
+
+@contextmanager
+def open_input(path: Path) -> Iterator[BinaryIO]:
+    """The content of the file as the loader reads it. Raises LoadError or OSError."""
+    with ExitStack() as to_close:
+        file: BinaryIO = to_close.enter_context(path.open("rb"))
+        if not file.seekable():
+            raise LoadError(f"{path} is a pipe, in which a load can't resume: save it as a file.")
+        for convert in (_decompressed, _as_utf8, _as_lines):
+            _check_format(path, _beginning(file))
+            if (converted := convert(file, path)) is not None:
+                file = to_close.enter_context(converted)
+            file.seek(0)
+        yield file
+
+
+def _beginning(file: BinaryIO) -> bytes:
+    beginning = file.read(_BEGINNING_BYTES)
+    file.seek(0)
+    return beginning
+
+
+def _check_format(path: Path, beginning: bytes) -> None:
+    """Raises LoadError for a file that has to be brought in another way."""
+    if _APPEND_ONLY_FILE.match(beginning) or path.suffix in (".aof", ".manifest"):
+        raise LoadError(f"{path} is a log of Redis: {rdb_file.HOW_TO_READ_A_LOG}.")
+    if beginning == _BACKUP:
+        raise LoadError(f"{path} is a backup: create a new cluster from it with --action restore.")
+    for magic, what in _ARCHIVES.items():
+        if beginning.startswith(magic):
+            raise LoadError(f"{path} is {what}: unpack it first.")
+
+
+@contextmanager
+def _new_file(path: Path) -> Iterator[BinaryIO]:
+    """A temporary file beside ``path``. It stays open after the block, unless that raises an error."""
+    with ExitStack() as on_error:
+        yield (file := on_error.enter_context(TemporaryFile(dir=path.parent)))
+        file.flush()
+        on_error.pop_all()
+
+
+def _decompressed(file: BinaryIO, path: Path) -> BinaryIO | None:
+    """The decompressed content; None if the file is not compressed."""
+    beginning = _beginning(file)
+    name = next((n for magic, n in _COMPRESSIONS.items() if beginning.startswith(magic)), None)
+    if name is None:
+        return None
+    try:
+        module = import_module(name)
+    except ImportError:
+        raise LoadError(f"this Python can't read {name}: decompress {path} first.") from None
+    with _new_file(path) as target:
+        try:
+            with module.open(file) as source:
+                shutil.copyfileobj(source, target, _CHUNK_BYTES)
+        except (OSError, EOFError, zlib.error, getattr(module, "LZMAError", OSError)) as error:
+            raise LoadError(f"{path} can't be decompressed: {error}.") from error
+    return target
+
+
+def _as_utf8(file: BinaryIO, path: Path) -> BinaryIO | None:
+    """The text of a file in UTF-16 or UTF-32, as PowerShell writes it, in UTF-8; None for other files."""
+    encoding = json.detect_encoding(_beginning(file))
+    if encoding.startswith("utf-8"):
+        return None
+    with _new_file(path) as target:
+        try:
+            chunks = iter(lambda: file.read(_CHUNK_BYTES), b"")
+            target.writelines(text.encode() for text in codecs.iterdecode(chunks, encoding))
+        except UnicodeError as error:
+            raise LoadError(f"{path} is not valid {encoding.upper()}: save it as UTF-8.") from error
+    return target
+
+
+def _as_lines(file: BinaryIO, path: Path) -> BinaryIO | None:
+    """The objects of an array, or of indented JSON, one on each line; None for other files."""
+    if not _beginning(file):
+        return None
+    with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
+        try:
+            spans = _object_spans(data)
+            first = next(spans, None)
+            if first and _is_whole_line(data, *first):
+                return None
+            with _new_file(path) as target:
+                for start, end in _object_spans(data):
+                    target.write(_LINE_BREAK.sub(b" ", data[start:end]) + b"\n")
+        except _StructureError as error:
+            # Lines with a damaged first one are read one by one. An array has no such lines.
+            if error.array_start is None or _END_OF_LINE.match(data, error.array_start + 1) is None:
+                return None
+            line = data[: error.at].count(b"\n") + 1
+            raise LoadError(
+                f"{path} is a JSON array, but at line {line:,} it is cut off, is damaged, or has an "
+                "element that is not an object."
+            ) from None
+    return target
+
+
+def _is_whole_line(data: mmap, start: int, end: int) -> bool:
+    is_first = data.find(b"[", 0, start) < 0 and data.find(b"\x1e", 0, start) < 0
+    has_break = _LINE_BREAK.search(data, start, end)
+    return is_first and not has_break and bool(_END_OF_LINE.match(data, end))
+
+
+class _StructureError(Exception):
+    """The text is not a sequence of objects, or of arrays of objects."""
+
+    def __init__(self, at: int, array_start: int | None) -> None:
+        self.at = at
+        self.array_start = array_start  # of the array in which it happened
+
+
+def _object_spans(data: mmap) -> Iterator[tuple[int, int]]:
+    """Start and end of each object at the top, or in an array there. Raises _StructureError."""
+    at = 0
+    array_start: int | None = None
+    while (at := _skip_separators(data, at)) < len(data):
+        first = data[at : at + 1]
+        if first == (b"[" if array_start is None else b"]"):
+            array_start = at if array_start is None else None
+            at += 1
+        elif first == b"{" and (end := _object_end(data, at)):
+            yield at, end
+            at = end
+        else:
+            raise _StructureError(at, array_start)
+    if array_start is not None:
+        raise _StructureError(at, array_start)
+
+
+def _skip_separators(data: mmap, at: int) -> int:
+    found = _BETWEEN_OBJECTS.match(data, at)
+    return found.end() if found else at
+
+
+def _object_end(data: mmap, at: int) -> int | None:
+    """The position after the object that begins here; None if it does not end."""
+    depth = 0
+    while (token := _TOKEN.search(data, at)) and token[0] != b'"':
+        at = token.end()
+        depth += (token[0] in (b"{", b"[")) - (token[0] in (b"}", b"]"))
+        if not depth:
+            return at
+    return None

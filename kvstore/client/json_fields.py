@@ -1,0 +1,130 @@
+"""JSON from files that people and other tools have written: numbers, times, base64 and repeated names.
+
+A value that is clear is accepted: ``2``, ``2.0`` and ``"2"`` are the same number. For any other, the
+functions here raise ValueError with a text that begins with the value.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterable, Mapping
+from decimal import Decimal
+from typing import Any, Final
+
+from raft.json_input import DEPTH_MAX, parse_json
+
+_NUMBER: Final = re.compile(r"[+-]?(\d{1,400}(\.\d*)?|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
+_MAY_BE_THOUSANDS: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")  # 3.600 is 3600 in many countries
+_INFINITY: Final = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
+_URL_SAFE: Final = str.maketrans("-_", "+/")
+# In 1973. A smaller number is a duration, or a Unix time in seconds.
+_UNIX_MS_MIN: Final = 10**11
+UNIX_S_MIN: Final = 10**9  # in 2001; as a duration it would be 31 years
+
+
+class FloatLiteral(float):
+    """A float whose ``repr`` is its spelling in the file, such as 1.10."""
+
+    __slots__ = ("_spelling",)
+
+    def __init__(self, spelling: str) -> None:
+        self._spelling = spelling
+
+    def __repr__(self) -> str:
+        return self._spelling
+
+
+class _RepeatedNames(dict[str, Any]):
+    """A JSON object that has a name more than once. As a dict it has the last value of each."""
+
+    def __init__(self, pairs: list[tuple[str, Any]]) -> None:
+        super().__init__(pairs)
+        self.pairs = pairs
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    return found if len(found) == len(pairs) else _RepeatedNames(pairs)
+
+
+_DECODER: Final = json.JSONDecoder(parse_float=FloatLiteral, object_pairs_hook=_object)
+
+
+def parse_line(text: str) -> object:
+    """The JSON of one line, with its floats' spellings and its repeated names. Raises ValueError."""
+    return parse_json(text, _DECODER, depth_max=DEPTH_MAX + 1)  # the value may have the full depth
+
+
+def all_pairs(members: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
+    """The names and values of an object, those of a repeated name included."""
+    return members.pairs if isinstance(members, _RepeatedNames) else members.items()
+
+
+def shown(value: object) -> str:
+    """The beginning of a value for a message, as JSON spells it."""
+    text = repr(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= 40 else f"{text[:37]}..."
+
+
+def is_blank(value: object) -> bool:
+    """Whether a field has no value: null, or the empty text that an empty cell of a table becomes."""
+    return value is None or (isinstance(value, str) and not value.strip())
+
+
+def number(value: object) -> Decimal:
+    """The exact value of a number, or of a text that is one."""
+    text = str(value).strip() if isinstance(value, str | int | float) else ""
+    if not _NUMBER.fullmatch(text):
+        raise ValueError(f"{shown(value)} is not a number")
+    return Decimal(text)
+
+
+def amount(value: object) -> Decimal:
+    """A count or a duration. Unlike a score, its text may have a dot that separates thousands."""
+    if isinstance(value, str) and _MAY_BE_THOUSANDS.fullmatch(value.strip()):
+        raise ValueError(
+            f"{shown(value)} is ambiguous: write it without quotes, or without the dot"
+        )
+    return number(value)
+
+
+def whole_number(value: object) -> int:
+    """A whole number that is not negative."""
+    found = amount(value)
+    if found < 0 or found != int(found):
+        raise ValueError(f"{shown(value)} is not a whole number from 0 on")
+    return int(found)
+
+
+def score(value: object) -> float:
+    """The score of a member of a sorted set, which may be "inf" or "-inf"."""
+    if isinstance(value, str | float) and _INFINITY.fullmatch(str(value).strip()):
+        return float(value)
+    found = float(number(value))
+    if abs(found) == float("inf"):
+        raise ValueError(f"{shown(value)} is too large for a score")
+    return found
+
+
+def unix_ms(value: object) -> int:
+    """A Unix time in milliseconds, without its fraction."""
+    found = int(number(value))
+    if found < _UNIX_MS_MIN:
+        hint = "This looks like seconds: multiply it by 1000"
+        if found < UNIX_S_MIN:
+            hint = "For no expiry write null"
+        raise ValueError(f"{shown(value)} is not a Unix time in milliseconds. {hint}")
+    return found
+
+
+def from_base64(value: object) -> bytes:
+    """The bytes of base64 in either alphabet, with or without line breaks and padding."""
+    if isinstance(value, str):
+        text = "".join(value.split()).translate(_URL_SAFE)
+        try:
+            return base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
+        except ValueError:
+            pass
+    raise ValueError(f"{shown(value)} is not base64")

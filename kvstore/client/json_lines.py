@@ -1,0 +1,260 @@
+"""Parses one line of a JSONL file into a key with its value, expiry and database.
+
+Rule 1: a field that decides where a key goes or when it expires is applied, or the line is refused. That
+includes a field whose name only resembles such a one.
+Rule 2: any other field that is left out gets a note.
+
+``kvstore/manager/transfer.py`` writes such lines, and shows their forms.
+"""
+
+from __future__ import annotations
+
+import difflib
+import json
+import re
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, TypeVar
+
+from kvstore.client import json_fields, json_values
+from kvstore.client.json_fields import all_pairs, is_blank, shown
+from kvstore.data.rdb import Content
+from kvstore.errors import BadRequestError
+from kvstore.protocol.values import SpelledFloat, text_or_json_bytes
+
+T = TypeVar("T")
+
+# The fields that can hold the value, and the type of Redis that each one stands for.
+_TYPES: Final[dict[str, str]] = {
+    **dict.fromkeys(("value", "text", "base64"), "string"),
+    **{kind: kind.replace("sorted_set", "zset") for kind in json_values.KINDS},
+}
+_OPTIONS: Final = ("database", "expires_ms", "ttl", "ttl_ms", json_values.DEADLINES)
+# Each field by its name in lower case and without separators, so expiresMs is expires_ms.
+_FIELDS: Final = {
+    **{name.replace("_", ""): name for name in ("key", "key_base64", "type", *_TYPES, *_OPTIONS)},
+    "db": "database",
+}
+_SEPARATORS: Final = re.compile(r"[\s_-]")
+_OTHER_EXPIRY: Final = re.compile(
+    r"(p?expir(e|es|y|ation)|p?ttl|timetolive|ex|px)"
+    r"(at|in|on|after|time|date|timestamp)?(ms|millis|milliseconds|s|secs?|seconds)?"
+)
+_YEAR_10000_MS: Final = 253_402_300_800_000
+
+
+class Entry(NamedTuple):
+    """A key as a line describes it."""
+
+    key: bytes
+    content: Content
+    expires_ms: int = 0  # Unix time; 0: never
+    database: int | None = None  # None: the line names none
+    notes: frozenset[str] = frozenset()  # sentences for the user, each shown once for a file
+
+
+def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> Entry:
+    """The key of a line. Raises BadRequestError with the cause.
+
+    With ``key_field`` the line is any object, and is stored whole under the value of that field.
+    """
+    try:
+        text = raw.decode("utf-8-sig").strip()
+        found = json_fields.parse_line(text)
+        if not isinstance(found, dict) or (key_field is not None and key_field not in found):
+            raise BadRequestError(f"no object with {key_field or 'key and value'}")
+        if key_field is None:
+            return _entry(found, text, now_ms)
+        text_or_json_bytes(found)  # raises ValueError for what is no JSON
+        keys = {_key(value) for name, value in all_pairs(found) if name == key_field}
+        if len(keys) > 1:
+            raise BadRequestError(f"{key_field} comes twice, with different values")
+        return Entry(keys.pop(), text.encode())
+    except UnicodeDecodeError as error:
+        raise BadRequestError(
+            f"byte {error.start + 1} is not UTF-8: save the file as UTF-8"
+        ) from None
+    except json.JSONDecodeError as error:
+        raise BadRequestError(f"no JSON: {error.msg} (column {error.colno})") from None
+    except (ValueError, RecursionError) as error:
+        raise BadRequestError(f"no JSON: {error}") from None
+
+
+def _entry(found: dict[str, Any], text: str, now_ms: int) -> Entry:
+    notes: set[str] = set()
+    fields, names = _known_fields(found, notes)
+    keys = {_key(fields["key"])} if "key" in fields else set()
+    if (binary_key := _read(fields, "key_base64", json_fields.from_base64)) is not None:
+        keys.add(binary_key)
+    kinds = [kind for kind in _TYPES if kind in fields]
+    # A table has a column for each kind, and all but one are empty.
+    kinds = [kind for kind in kinds if kind == "value" or fields[kind] is not None] or kinds
+    if not keys or not kinds:
+        has = ", ".join(map(shown, [*found][:5])) or "no fields"
+        raise BadRequestError(f"no object with key and value: it has {has}")
+    if len(keys) > 1:
+        raise BadRequestError("key and key_base64 name different keys: remove one")
+    kind, *others = kinds
+    if others and kind != "value":
+        raise BadRequestError(f"it has both {kind} and {others[0]}: remove one")
+    # Beside "value", such a field is the user's own.
+    notes.update(f"The field {names[o]!r} is left out where there is a value." for o in others)
+    _check_type(fields, kind, notes)
+    if kind == "value":
+        content: Content = _value(fields[kind], text, names[kind], notes)
+    else:
+        content = _content(fields, kind)
+    database = _read(fields, "database", json_fields.whole_number)
+    return Entry(keys.pop(), content, _expiry_ms(fields, now_ms, notes), database, frozenset(notes))
+
+
+# ---- Names ---------------------------------------------------------------------------------------
+
+
+def _known_fields(found: dict[str, Any], notes: set[str]) -> tuple[dict[str, Any], dict[str, str]]:
+    """The values of the fields that have a meaning, and their names in the file, by their usual names."""
+    fields: dict[str, Any] = {}
+    names: dict[str, str] = {}
+    for name, value in all_pairs(found):
+        field, resembles = _meaning(name)
+        if resembles and not is_blank(value):
+            raise BadRequestError(
+                f"the field {name!r:.40} is not known. If it is meant as {resembles}, rename it. "
+                "Otherwise remove it"
+            )
+        # "Value" beside "value" is the user's own.
+        if field is None or (field != name and field in found and field not in _OPTIONS):
+            notes.add(_left_out(name))
+        elif field in fields and repr(fields[field]) != repr(value):
+            raise BadRequestError(f"{field} comes twice, with different values")
+        else:
+            fields[field], names[field] = value, name
+    return fields, names
+
+
+@lru_cache(1024)
+def _meaning(name: str) -> tuple[str | None, str]:
+    """The field that a name stands for. If there is none, a description of the one that it resembles."""
+    plain = _SEPARATORS.sub("", name).lower()
+    if plain in _FIELDS:
+        return _FIELDS[plain], ""
+    close = difflib.get_close_matches(plain, [o.replace("_", "") for o in _OPTIONS], 1, 0.82)
+    field = _FIELDS[close[0]] if close else ""
+    if field in ("database", json_values.DEADLINES):
+        return None, field
+    if field == "expires_ms" or _OTHER_EXPIRY.fullmatch(plain):
+        return None, "expires_ms (Unix time in milliseconds) or ttl (seconds from now)"
+    return None, ""
+
+
+def _left_out(name: str) -> str:
+    return f"The field {name!r:.40} means nothing here and is left out."
+
+
+def _read(fields: dict[str, Any], name: str, parse: Callable[[object], T]) -> T | None:
+    """The value of an optional field; None if it has none. Raises BadRequestError."""
+    try:
+        return None if is_blank(fields.get(name)) else parse(fields[name])
+    except ValueError as error:
+        raise BadRequestError(f"{name}: {error}") from None
+
+
+# ---- Expiry and type -----------------------------------------------------------------------------
+
+
+def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
+    """When the key expires, in Unix time; 0: never."""
+    expires_ms = _read(fields, "expires_ms", json_fields.unix_ms) or 0
+    for name, unit, unit_ms in (("ttl_ms", "milliseconds", 1), ("ttl", "seconds", 1000)):
+        ttl = _read(fields, name, json_fields.amount)
+        if ttl is None or ttl == -1:  # as TTL answers for a key without expiry
+            continue
+        if expires_ms:
+            notes.add(f"The field {name!r} is left out where a more exact expiry is given.")
+        elif 1 <= ttl * unit_ms < 1000 * json_fields.UNIX_S_MIN:
+            notes.add(f"The field {name!r} is read as {unit} from now: these keys expire.")
+            expires_ms = now_ms + int(ttl * unit_ms)
+        else:
+            raise BadRequestError(
+                f"{name}: {shown(fields[name])} is not a time to live in {unit}. For no expiry write "
+                "null, and for a Unix time use expires_ms"
+            )
+    if 0 < expires_ms <= now_ms:
+        notes.add("Some keys have expired already. They are deleted at once.")
+    if expires_ms >= _YEAR_10000_MS:
+        notes.add("Some keys expire after the year 9999. Is expires_ms in milliseconds there?")
+    return expires_ms
+
+
+def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
+    """Raises BadRequestError if other fields say that the key has another type than it would get."""
+    if kind != "hash" and not is_blank(fields.get(json_values.DEADLINES)):
+        raise BadRequestError(f"{json_values.DEADLINES} belongs to a hash, not to {kind}")
+    if is_blank(fields.get("type")):
+        return
+    said = str(fields["type"]).strip().lower().replace("zset", "sorted_set")
+    if said != "string" and said not in json_values.KINDS:
+        notes.add(_left_out("type"))
+    elif _TYPES.get(said, said) != _TYPES[kind]:
+        wanted = "value" if said == "string" else said
+        raise BadRequestError(
+            f"type is {shown(fields['type'])}, but the field {kind} makes a {_TYPES[kind]}: rename that "
+            f"field to {wanted}, or remove type"
+        )
+
+
+# ---- Keys and values -----------------------------------------------------------------------------
+
+
+def _key(key: object) -> bytes:
+    """The key as bytes. Raises BadRequestError or ValueError."""
+    if isinstance(key, bool) or not isinstance(key, str | int):
+        raise BadRequestError(f"the key is neither text nor a whole number: {shown(key)}")
+    return str(key).encode()
+
+
+def _content(fields: dict[str, Any], kind: str) -> Content:
+    """The value in a field that an export writes. Raises BadRequestError or ValueError."""
+    value = fields[kind]
+    if kind in json_values.KINDS:
+        return json_values.from_json(kind, value, fields.get(json_values.DEADLINES))
+    if not isinstance(value, str):
+        raise BadRequestError(f"{kind} is not text: {shown(value)}")
+    return value.encode() if kind == "text" else _read(fields, kind, json_fields.from_base64) or b""
+
+
+def _value(value: object, text: str, name: str, notes: set[str]) -> bytes:
+    """Raises ValueError for what is no JSON. Documents with NaN are taken: old exports have some."""
+    if isinstance(value, dict | list):
+        try:
+            text_or_json_bytes(value)
+        except ValueError:
+            notes.add("A document with NaN or Infinity is no JSON: it is stored as text.")
+        # Store the file's own spelling: Python would cut long decimals and make 1.10 into 1.1.
+        return _member(text, name).encode()
+    if isinstance(value, float):
+        value = SpelledFloat(_member(text, name))
+    return text_or_json_bytes(value)
+
+
+_JSON: Final = json.JSONDecoder()
+_BLANKS: Final = re.compile(r"\s*")
+
+
+def _member(document: str, name: str) -> str:
+    """A member of a JSON object as the text spells it. The last one if the name comes twice."""
+    found = ""
+    at = document.index("{")
+    while document[at] != "}":
+        key, at = _JSON.raw_decode(document, _after_blanks(document, at + 1))
+        start = _after_blanks(document, document.index(":", at) + 1)
+        _, at = _JSON.raw_decode(document, start)
+        if key == name:
+            found = document[start:at]
+        at = _after_blanks(document, at)
+    return found
+
+
+def _after_blanks(text: str, at: int) -> int:
+    found = _BLANKS.match(text, at)
+    return found.end() if found else at

@@ -1,0 +1,159 @@
+"""Lines for ``--load`` and ``import`` as people write them: what is clear counts, and the rest is refused."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pytest
+
+from kvstore.client.json_lines import Entry, parse_entry
+from kvstore.data.rdb import ExpiringHashValue, HashValue, ListValue, SortedSetValue, StreamValue
+from kvstore.errors import BadRequestError
+
+NOW_MS: Final = 1_800_000_000_000
+LATER_MS: Final = 4_000_000_000_000
+
+
+def parse(fields: str) -> Entry:
+    return parse_entry(f'{{"key": "k", {fields}}}'.encode(), None, NOW_MS)
+
+
+@pytest.mark.parametrize("content", ['"value": "v"', '"text": "v"', '"list": ["v"]'])
+@pytest.mark.parametrize(
+    ("fields", "expires_ms", "database"),
+    [
+        ('"expires_ms": "4000000000000", "database": "2"', LATER_MS, 2),
+        ('"expires_ms": 4e12, "database": 2.0', LATER_MS, 2),
+        ('"expires_ms": " 4E+12 ", "database": "2.0"', LATER_MS, 2),
+        ('"expires_ms": 4000000000000.75, "database": 0', LATER_MS, 0),
+        ('"expires_ms": null, "database": ""', 0, None),
+        ('"expiresMs": 4000000000000, "Database": 2', LATER_MS, 2),
+        ('"db": 2, "database": 2, "TTL": "60"', NOW_MS + 60_000, 2),
+        ('"ttl": 1.5', NOW_MS + 1500, None),
+        ('"ttl_ms": 1500', NOW_MS + 1500, None),
+        ('"ttl": -1, "expires_at": null', 0, None),
+        ('"ttl": 60, "expires_ms": 4e12', LATER_MS, None),
+    ],
+)
+def test_line_when_expiry_and_database_are_clear_then_they_count(
+    content: str, fields: str, expires_ms: int, database: int | None
+) -> None:
+    entry = parse(f"{content}, {fields}")
+
+    assert (entry.expires_ms, entry.database) == (expires_ms, database)
+
+
+@pytest.mark.parametrize("content", ['"value": "v"', '"text": "v"', '"list": ["v"]'])
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ('"expires_ms": "soon"', 'expires_ms: "soon" is not a number'),
+        ('"expires_ms": true', "expires_ms: true is not a number"),
+        ('"expires_ms": NaN', "is not a number"),
+        ('"expires_ms": -1', "For no expiry write null"),
+        ('"expires_ms": "4000000000"', "looks like seconds"),
+        ('"ttl": 4000000000', "for a Unix time use expires_ms"),
+        ('"ttl": 0', "not a time to live"),
+        ('"ttl": "3.600"', "ambiguous"),
+        ('"database": "sales"', 'database: "sales" is not a number'),
+        ('"database": false', "false is not a number"),
+        ('"database": 2.5', "2.5 is not a whole number"),
+        ('"database": -1', "-1 is not a whole number"),
+        ('"database": [2]', "is not a number"),
+        ('"database": 1, "database": 2', "database comes twice"),
+        ('"database": 1, "DB": 2', "database comes twice"),
+        ('"key": "other"', "key comes twice"),
+        ('"key_base64": "eA=="', "different keys"),
+        ('"databse": 2', "'databse' is not known. If it is meant as database"),
+        ('"expire_ms": 4e12', "If it is meant as expires_ms"),
+        ('"expiresAt": "2096-01-01"', "If it is meant as expires_ms"),
+        ('"type": "hash"', "rename that field to hash"),
+        ('"fields_expire_ms": {"v": 4e12}', "belongs to a hash"),
+    ],
+)
+def test_line_when_a_field_is_not_clear_then_is_refused_with_the_cause(
+    content: str, fields: str, cause: str
+) -> None:
+    with pytest.raises(BadRequestError, match=cause):
+        parse(f"{content}, {fields}")
+
+
+@pytest.mark.parametrize(
+    ("fields", "content"),
+    [
+        ('"Value": {"a": 1.10}, "type": "string"', b'{"a": 1.10}'),
+        ('"base64": "-_\\n8"', b"\xfb\xff"),
+        ('"text": null, "list": [1.10, 1e400]', ListValue([b"1.10", b"1e400"])),
+        (
+            '"type": "zset", "sortedSet": {"a": "1.500", "b": "-inf"}',
+            SortedSetValue([(b"a", 1.5), (b"b", float("-inf"))]),
+        ),
+        (
+            '"hash": {"a": 1, "b": 2}, "fields_expire_ms": {"a": "4e12", "b": null}',
+            ExpiringHashValue([(b"a", b"1", LATER_MS), (b"b", b"2", 0)]),
+        ),
+        ('"hash": {"a": 1}, "fields_expire_ms": null', HashValue([(b"a", b"1")])),
+        (
+            '"stream": {"entries": [{"id": "0-1", "fields": {"a": 1, "a": 2}}], "entries_added": "7"}',
+            StreamValue([(1, [b"a", b"1", b"a", b"2"])], 1, 0, 7, []),
+        ),
+    ],
+)
+def test_line_when_its_value_is_clear_then_is_read(fields: str, content: object) -> None:
+    entry = parse(fields)
+
+    assert (entry.content, entry.notes) == (content, frozenset())
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ('"vaule": 1', 'it has "key", "vaule"'),
+        ('"value": 1, "value": 2', "value comes twice"),
+        ('"text": "a", "base64": "eA=="', "both text and base64"),
+        ('"list": [1], "set": [1]', "both list and set"),
+        ('"list": [{"base64": "eA==", "text": "y"}]', '"text" is not one of base64'),
+        ('"hash": {"a": 1, "a": 2}', '"a" comes twice'),
+        ('"hash": {"a": 1}, "fields_expire_ms": {"b": 4e12}', '"b" is not a field'),
+        ('"hash": {"a": 1}, "fields_expire_ms": {"a": 4e9}', "looks like seconds"),
+        ('"hash": {"a": 1}, "fields_expire_ms": {"a": true}', "true is not a number"),
+        ('"hash": {"a": 1}, "field_expires_ms": {"a": 4e12}', "meant as fields_expire_ms"),
+        ('"sorted_set": {"a": true}', "true is not a number"),
+        ('"sorted_set": {"a": "1_0"}', "is not a number"),
+        ('"sorted_set": {"a": "nan"}', "is not a number"),
+        (f'"sorted_set": {{"a": {10**330}}}', "too large"),
+        ('"stream": {"entries": [], "group": []}', '"group" is not one of'),
+        ('"stream": {"entries": [], "entries_added": true}', "true is not a number"),
+    ],
+)
+def test_line_when_its_value_is_not_clear_then_is_refused(fields: str, cause: str) -> None:
+    with pytest.raises(BadRequestError, match=cause):
+        parse(fields)
+
+
+@pytest.mark.parametrize(
+    ("fields", "note"),
+    [
+        ('"version": 7', "'version' means nothing here"),
+        ('"dataset": 7', "'dataset' means nothing here"),
+        ('"expired": false', "'expired' means nothing here"),
+        ('"type": "user"', "'type' means nothing here"),
+        ('"Value": 2', "'Value' means nothing here"),
+        ('"hash": "c0ffee"', "'hash' is left out"),
+        ('"ttl": 60', "'ttl' is read as seconds"),
+        ('"expires_ms": 1e12', "expired already"),
+        ('"expires_ms": 4e15', "after the year 9999"),
+    ],
+)
+def test_line_when_a_field_may_surprise_then_has_a_note(fields: str, note: str) -> None:
+    entry = parse(f'"value": "v", {fields}')
+
+    [said] = entry.notes
+    assert entry.content == b"v" and note in said
+
+
+def test_line_when_it_is_not_utf8_or_has_two_key_fields_then_says_so() -> None:
+    with pytest.raises(BadRequestError, match="byte 10 is not UTF-8"):
+        parse_entry('{"key": "é", "value": 1}'.encode("latin-1"), None, NOW_MS)
+    with pytest.raises(BadRequestError, match="id comes twice"):
+        parse_entry(b'{"id": 1, "id": 2}', "id", NOW_MS)
