@@ -252,9 +252,9 @@ class User:
 _NEARNESS: Final = ("command", "key", "channel")
 
 
-def _how_near(denial: Denial) -> tuple[int, int]:
+def _how_near(denial: Denial) -> tuple[bool, int, int]:
     """The more is allowed before something is denied, the more that one tells."""
-    return _NEARNESS.index(denial.reason), denial.at
+    return bool(denial.option), _NEARNESS.index(denial.reason), denial.at
 
 
 def new_user(name: str) -> User:

@@ -256,6 +256,7 @@ def test_sort_when_a_user_may_not_read_all_keys_then_it_shows_no_others():
     for request in ("SORT a GET b*", "SORT_RO a BY b*->f"):
         assert denial(ann, request) == Denial("key", request.split()[-1])
         assert denial(user("~a %R~* +@all"), request) is None
+        assert denial(user("~z +@all (~a +@all)"), request) == Denial("key", request.split()[-1])
 
 
 @pytest.mark.parametrize(
