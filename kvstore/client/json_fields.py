@@ -95,6 +95,12 @@ def whole_number(value: object) -> int:
     found = amount(value)
     if found < 0 or found != int(found):
         raise ValueError(f"{shown(value)} is not a whole number from 0 on")
+    return _as_int64(found, value)
+
+
+def _as_int64(found: Decimal, value: object) -> int:
+    if found >= 2**63:
+        raise ValueError(f"{shown(value)} is too large")
     return int(found)
 
 
@@ -110,7 +116,7 @@ def score(value: object) -> float:
 
 def unix_ms(value: object) -> int:
     """A Unix time in milliseconds, without its fraction."""
-    found = int(number(value))
+    found = _as_int64(number(value), value)
     if found < _UNIX_MS_MIN:
         hint = "This looks like seconds: multiply it by 1000"
         if found < UNIX_S_MIN:

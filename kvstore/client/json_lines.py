@@ -35,6 +35,7 @@ _FIELDS: Final = {
     **{name.replace("_", ""): name for name in ("key", "key_base64", "type", *_TYPES, *_OPTIONS)},
     "db": "database",
 }
+_PLAIN: Final = frozenset(("key", "value"))
 _SEPARATORS: Final = re.compile(r"[\s_-]")
 _OTHER_EXPIRY: Final = re.compile(
     r"(p?expir(e|es|y|ation)|p?ttl|timetolive|ex|px)"
@@ -82,6 +83,9 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> Entry:
 
 def _entry(found: dict[str, Any], text: str, now_ms: int) -> Entry:
     notes: set[str] = set()
+    if type(found) is dict and found.keys() == _PLAIN:  # fast path
+        key, value = _key(found["key"]), _value(found["value"], text, "value", notes)
+        return Entry(key, value, notes=frozenset(notes))
     fields, names = _known_fields(found, notes)
     keys = {_key(fields["key"])} if "key" in fields else set()
     if (binary_key := _read(fields, "key_base64", json_fields.from_base64)) is not None:
@@ -227,7 +231,7 @@ def _value(value: object, text: str, name: str, notes: set[str]) -> bytes:
     """Raises ValueError for what is no JSON. Documents with NaN are taken: old exports have some."""
     if isinstance(value, dict | list):
         try:
-            text_or_json_bytes(value)
+            _FINITE_JSON.encode(value)
         except ValueError:
             notes.add("A document with NaN or Infinity is no JSON: it is stored as text.")
         # Store the file's own spelling: Python would cut long decimals and make 1.10 into 1.1.
@@ -238,6 +242,7 @@ def _value(value: object, text: str, name: str, notes: set[str]) -> bytes:
 
 
 _JSON: Final = json.JSONDecoder()
+_FINITE_JSON: Final = json.JSONEncoder(allow_nan=False, check_circular=False)
 _BLANKS: Final = re.compile(r"\s*")
 
 

@@ -241,12 +241,16 @@ def _read_entry(entry: object) -> StreamEntry:
 def _read_group(value: object) -> Group:
     fields = _members(value, "name", "last_id", "entries_read", "consumers_seen_ms", "pending")
     count = fields.get("entries_read")
+    pending = [*map(_read_pending, _elements(fields.get("pending", [])))]
+    consumers = _mapping(fields.get("consumers_seen_ms", {}), whole_number)
+    for each in pending:
+        consumers.setdefault(each.consumer, each.delivered_ms)
     return Group(
         _bytes(fields["name"]),
         _read_id(fields["last_id"]),
         None if count is None else whole_number(count),
-        _mapping(fields.get("consumers_seen_ms", {}), whole_number),
-        [*map(_read_pending, _elements(fields.get("pending", [])))],
+        consumers,
+        pending,
     )
 
 

@@ -150,7 +150,8 @@ def _advice(argv: Argv, error: KVError) -> Iterator[str]:
 def _hint(name: str) -> str:
     """What to do instead of a command that is not here."""
     if hint := module_hint(name.encode()):
-        return f"{name} {hint}."
+        text = hint.removeprefix("- ")
+        return f"{text[0].upper()}{text[1:]}."
     if name in REDIS_ALONE:
         return (
             f"{name} is a command of Redis that this store does not have. HELP lists the commands."

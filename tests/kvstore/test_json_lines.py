@@ -53,6 +53,7 @@ def test_line_when_expiry_and_database_are_clear_then_they_count(
         ('"expires_ms": -1', "For no expiry write null"),
         ('"expires_ms": "4000000000"', "looks like seconds"),
         ('"ttl": 4000000000', "for a Unix time use expires_ms"),
+        ('"expires_ms": 1e30', "too large"),
         ('"ttl": 0', "not a time to live"),
         ('"ttl": "3.600"', "ambiguous"),
         ('"database": "sales"', 'database: "sales" is not a number'),
@@ -122,6 +123,8 @@ def test_line_when_its_value_is_clear_then_is_read(fields: str, content: object)
         ('"sorted_set": {"a": "1_0"}', "is not a number"),
         ('"sorted_set": {"a": "nan"}', "is not a number"),
         (f'"sorted_set": {{"a": {10**330}}}', "too large"),
+        ('"stream": {"entries": [], "entries_added": 1e30}', "too large"),
+        ('"hash": {"a": 1}, "fields_expire_ms": {"a": 1e30}', "too large"),
         ('"stream": {"entries": [], "group": []}', '"group" is not one of'),
         ('"stream": {"entries": [], "entries_added": true}', "true is not a number"),
     ],
@@ -157,3 +160,12 @@ def test_line_when_it_is_not_utf8_or_has_two_key_fields_then_says_so() -> None:
         parse_entry('{"key": "é", "value": 1}'.encode("latin-1"), None, NOW_MS)
     with pytest.raises(BadRequestError, match="id comes twice"):
         parse_entry(b'{"id": 1, "id": 2}', "id", NOW_MS)
+
+
+def test_stream_when_only_a_pending_entry_names_a_consumer_then_the_group_has_it() -> None:
+    pending = '{"id": "1-1", "consumer": "c", "delivered_ms": "5", "deliveries": 1.0}'
+    group = f'{{"name": "g", "last_id": "1-1", "pending": [{pending}]}}'
+
+    stream = parse(f'"stream": {{"entries": [], "groups": [{group}]}}').content
+
+    assert isinstance(stream, StreamValue) and stream.groups[0].consumers == {b"c": 5}
