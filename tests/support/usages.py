@@ -43,6 +43,7 @@ _ARGUMENTS: Final = {
     "section": "raft",
     "script": "return",
     "numkeys": "0",
+    "numlocal": "0",
     "command": "get",
     "node-id": "node1",
 }
@@ -103,12 +104,13 @@ def least(usage: str) -> str:
 def of_keys(usage: str, count: int) -> str:
     """The usage for so many keys, if a request has to say how many, or to give each an id.
 
-    Fields that have to be counted are one.
+    Fields and ids that have to be counted are one.
     """
     keys = "key " * count
     usage = usage.replace("numkeys key [key ...]", f"{count} {keys}")
     usage = usage.replace("numkeys key value [key value ...]", f"{count} " + "key value " * count)
     usage = usage.replace("key [key ...] id [id ...]", keys + "id " * count)
+    usage = usage.replace("numids id [id ...]", "1 id")
     usage = re.sub(r"numfields (field( value)?) \[.*?\]", r"1 \1", usage)
     return usage.replace("weight [weight ...]", "weight " * count)
 
