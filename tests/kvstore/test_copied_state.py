@@ -125,7 +125,7 @@ class Turns:
     def run(self, commands: Sequence[Argv]) -> list[bytes]:
         """The replies of the copy. Each key that is missing there may bring others."""
         self._copy.read_ahead.note([b"key%d" % number for number in range(12)])
-        self._moment.now_ms = NOW
+        self._moment.now_ms, self._moment.draws = NOW, (0, 0)
         self._moment.next_revision = self.store.revision + 1
         return [encode_reply(self._reply(argv)) for argv in commands]
 

@@ -66,6 +66,10 @@ def test_script_that_calls_a_module_command_is_pointed_to_the_manual(connect: Co
         connect().eval("return redis.call('JSON.GET', 'k')", 0)
 
 
+def test_waitaof_in_a_script_does_not_wait(connect: Connect) -> None:
+    assert connect().eval("return redis.call('WAITAOF', 1, 1, 0)", 0) == [0, 0]
+
+
 def test_script_is_in_the_log_only_if_it_writes(connect: Connect, node: PromptNode) -> None:
     client = connect()
     entries = len(node.entries)
