@@ -678,6 +678,17 @@ def _write_strings(count: int, strings: Iterable[bytes]) -> bytes:
     return b"".join(parts)
 
 
+def write_value_for_valkey(value: Content) -> bytes:
+    """Like ``write_value``, for Valkey 9, which has its own type for hashes with fields that expire."""
+    if not isinstance(value, ExpiringHashValue):
+        return write_value(value)
+    fields = [
+        write_string(field) + write_string(its_value) + (end_ms or _NEVER).to_bytes(8, "little")
+        for field, its_value, end_ms in value
+    ]
+    return b"\x16" + write_length(len(value)) + b"".join(fields)
+
+
 def _expiring_hash_parts(value: ExpiringHashValue) -> Iterator[bytes]:
     earliest_ms = min([deadline_ms for _, _, deadline_ms in value if deadline_ms], default=0)
     yield earliest_ms.to_bytes(8, "little") + write_length(len(value))

@@ -10,7 +10,8 @@ expired key: ask ``is_alive`` first.
 
 A replica deletes no key by itself when its time has come: it waits for a DEL. It knows deadlines in Unix
 time alone. So if the members' clocks are set, the times to live that it shows are off by as much, until the
-keys are written again. Redis 7.0 has no fields that expire: a replica keeps them, and their end is an HDEL.
+keys are written again. Redis 7.0 has no fields that expire, so the end of a field is an HDEL. Its deadline comes in a script that
+does nothing there: all replicas get the same bytes, and an unknown command would abort their MULTI.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from kvstore.data.changes import Touched
 from kvstore.data.consumer_groups import all_groups, find_group
 from kvstore.data.contents import read_content
 from kvstore.data.dump import encode_dump
+from kvstore.data.expiring_fields import ExpiringFields, next_deadlines
 from kvstore.data.geo import parse_geoadd
 from kvstore.data.group_commands import parse_xclaim, parse_xreadgroup
 from kvstore.data.hashes import find_fields, parse_hexpire, parse_hgetex, parse_hsetex, parse_names
@@ -34,11 +36,12 @@ from kvstore.data.stream_acks import parse_xackdel, parse_xdelex, parse_xnack
 from kvstore.data.stream_ids import format_id, parse_id
 from kvstore.data.stream_state import Stream
 from kvstore.data.streams import parse_xadd
-from kvstore.data.value_types import LONG_STRING, type_of
+from kvstore.data.value_types import EXPIRING_HASH, LONG_STRING, type_of
 from kvstore.errors import KVError
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Reply
 from kvstore.state.libraries import decode_libraries, dump
 from kvstore.state.store import KeyValueStore
+from kvstore.version import FIELD_EXPIRY_LEVEL
 
 # In the same state, Redis 7.0 does with the same words exactly what this store does. ZUNIONSTORE is not
 # among them: sums of three scores may be rounded in another way.
@@ -56,6 +59,8 @@ _SAME: Final = frozenset(
         *(b"PFADD", b"PFMERGE", b"XDEL", b"XSETID", b"XGROUP", b"XACK"),
     )
 )
+
+_EXPIRE_FIELDS: Final = b"for i = 1, #ARGV, 2 do redis.pcall('HPEXPIREAT', KEYS[1], ARGV[i + 1], 'FIELDS', 1, ARGV[i]) end"
 
 
 class Effects:
@@ -107,6 +112,8 @@ class Effects:
                 found += _within(database, number, [b"HDEL", key, *fields])
             else:
                 found += _within(database, number, _whole(keys, key))
+                for command in _field_expiry(keys, key):
+                    found += _within(database, number, command)
         return [*_deletions(database, gone), *found]
 
 
@@ -227,7 +234,21 @@ def _fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
         else:
             pairs += [name, value]
     found: list[Argv] = [[b"HSET", key, *pairs]] if pairs else []
+    found += _field_expiry(keys, key, pairs[::2])
     return [*found, [b"HDEL", key, *gone]] if gone else found
+
+
+def _field_expiry(keys: Keyspace, key: bytes, names: Sequence[bytes] | None = None) -> list[Argv]:
+    """The command that sets the deadlines of these fields, or of all, if the key has any."""
+    value, moment = keys.held(key), keys.moment
+    if moment.level < FIELD_EXPIRY_LEVEL or not next_deadlines(value):
+        return []
+    fields = ExpiringFields(keys.blocks, moment, *keys.parts(key, EXPIRING_HASH))
+    arguments = []
+    for name in fields.words()[::2] if names is None else names:
+        if (deadline := fields.deadline(name)) is not None:
+            arguments += [name, b"%d" % (moment.deadline_ms(deadline) + moment.clock_offset_ms)]
+    return [[b"EVAL", _EXPIRE_FIELDS, b"1", key, *arguments]] if arguments else []
 
 
 def _spop(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:

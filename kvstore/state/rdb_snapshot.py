@@ -6,8 +6,8 @@ the other, and holds no more than one value at a time.
     header | libraries of functions | for each database its number, and for each key: expiry, type, key,
     value | end, no checksum
 
-Redis 7.0 reads the file, and so does all that came later. What it lacks is left out: fields of hashes
-do not expire there.
+Redis 7.0 reads the file, and so does all that came later, unless a field of a hash expires. Then the
+``Dialect`` decides: the file is one for Redis 7.4 or Valkey 9, or it lacks the expiry.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import closing
+from enum import StrEnum
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -30,7 +31,15 @@ from kvstore.data.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_
 from kvstore.data.dump import VERSION
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.moment import Deadline, Moment
-from kvstore.data.rdb import Content, for_redis_7, write_length, write_string, write_value
+from kvstore.data.rdb import (
+    Content,
+    ExpiringHashValue,
+    for_redis_7,
+    write_length,
+    write_string,
+    write_value,
+    write_value_for_valkey,
+)
 from kvstore.data.value_types import unpack
 from kvstore.state import state_rows
 from kvstore.state.libraries import decode_libraries, rdb_records
@@ -44,13 +53,28 @@ _BUFFER_BYTES: Final = 1 << 20
 _ROOT: Final = Path(__file__).resolve().parents[2]
 
 
-def start(snapshot: SnapshotReader, path: Path) -> subprocess.Popen[bytes]:
+class Dialect(StrEnum):
+    """Who has to be able to read a file. They differ only in the expiry of hash fields."""
+
+    REDIS_7_0 = "redis-7.0"  # has none
+    REDIS_7_4 = "redis-7.4"
+    VALKEY_9 = "valkey-9"
+
+
+# How a file begins, and how it does if it has fields that expire. All have the same length.
+PLAIN_HEADER: Final = MAGIC + b"%03d" % VERSION
+_EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: MAGIC + b"012", Dialect.VALKEY_9: b"VALKEY080"}
+
+
+def start(
+    snapshot: SnapshotReader, path: Path, dialect: Dialect = Dialect.REDIS_7_0
+) -> subprocess.Popen[bytes]:
     """Begin to write the keys of a saved state to ``path``.
 
     The file is there when the process has ended with 0. Else stderr says why. Meanwhile there are two files
     beside it: a copy of the state, and what is written. The snapshot may be closed at once. Raises OSError.
     """
-    about = str(path.absolute()), str(os.getpid())
+    about = str(path.absolute()), str(os.getpid()), dialect
     return subprocess.Popen(
         [sys.executable, "-m", "kvstore.state.rdb_snapshot", *about],
         cwd=_ROOT,
@@ -60,15 +84,15 @@ def start(snapshot: SnapshotReader, path: Path) -> subprocess.Popen[bytes]:
     )
 
 
-def write_file(state: Path, file: BinaryIO) -> None:
+def write_file(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0) -> None:
     """Write the keys of a database that no node uses. Raises StateDbError or OSError."""
     with (
         state_rows.sqlite_errors_told(state, state_rows.TAKE_ANOTHER),
         closing(state_rows.connect(state, "mode=ro&immutable=1")) as connection,
     ):
         state_rows.check_format(connection, state, state_rows.TAKE_ANOTHER)
-        saved = _Saved(connection, state)
-        file.write(MAGIC + b"%03d" % VERSION)
+        saved = _Saved(connection, state, dialect)
+        file.write(PLAIN_HEADER)
         databases = state_rows.key_rows(connection)
         for name, _, _, text in databases.get(SYSTEM_ROWS, ()):  # the cluster's own texts
             if name == LIBRARIES:
@@ -80,12 +104,17 @@ def write_file(state: Path, file: BinaryIO) -> None:
                 for row in rows:
                     file.writelines(saved.record(row))
         file.write(bytes((END,)) + _NO_CHECKSUM)
+        if saved.has_field_expiry:
+            file.seek(0)
+            file.write(_EXPIRY_HEADERS[dialect])
 
 
 class _Saved:
     """What the rows of a database mean, at the time of the last entry that is in it."""
 
-    def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
+    def __init__(self, connection: sqlite3.Connection, path: Path, dialect: Dialect) -> None:
+        self.has_field_expiry = False  # in one of the records so far
+        self._dialect = dialect
         header = state_rows.read_header(connection, path, state_rows.TAKE_ANOTHER)
         connection.text_factory = state_rows.VALUES_AS_TEXT
         self._connection = connection
@@ -109,7 +138,11 @@ class _Saved:
         content = value if isinstance(value, bytes) else self._content(value)
         if isinstance(content, list) and not content:  # all fields of a hash have expired
             return ()
-        data = write_value(content)
+        if self._dialect is Dialect.REDIS_7_0:
+            content = for_redis_7(content)
+        self.has_field_expiry |= isinstance(content, ExpiringHashValue)
+        is_valkey = self._dialect is Dialect.VALKEY_9
+        data = write_value_for_valkey(content) if is_valkey else write_value(content)
         return expiry, data[:1], write_string(key), memoryview(data)[1:]
 
     def _content(self, value: str) -> Content:
@@ -123,7 +156,7 @@ class _Saved:
                     self._connection, BLOCK_ROWS, *keys_behind(pointer)
                 )
             )
-        return for_redis_7(read_content(self._keys, value))
+        return read_content(self._keys, value)
 
 
 def _copy(source: int, path: Path) -> None:
@@ -150,11 +183,13 @@ def main() -> None:
     _end_with(int(sys.argv[2]))
     os.nice(_NICENESS)
     path = Path(sys.argv[1])
+    # An upgrade replaces this file under a running node, and before 0.7.0 nodes named no dialect.
+    dialect = Dialect(sys.argv[3]) if len(sys.argv) > 3 else Dialect.REDIS_7_0
     state, partial = (path.with_name(f"{path.name}.{part}") for part in ("state", "partial"))
     try:
         _copy(sys.stdin.fileno(), state)
         with partial.open("wb", _BUFFER_BYTES) as file:
-            write_file(state, file)
+            write_file(state, file, dialect)
         partial.replace(path)
     except (OSError, state_rows.StateDbError) as error:
         sys.exit(f"the state was not written for replicas: {error}")

@@ -128,7 +128,24 @@ def test_dump_that_redis_7_would_refuse_is_replaced() -> None:
     write(store, b"RESTORE", b"h", b"5", newer)
 
     older = encode_dump(HashValue([(b"f", b"1")]))
-    assert heard.take() == [[b"RESTORE", b"h", b"%d" % (NOW + 5), older, b"REPLACE", b"ABSTTL"]]
+    restore, expiry = heard.take()
+    assert restore == [b"RESTORE", b"h", b"%d" % (NOW + 5), older, b"REPLACE", b"ABSTTL"]
+    assert expiry[2:] == [b"1", b"h", b"f", b"%d" % (NOW + 100)]
+
+
+@pytest.mark.parametrize("level", [7, 8])
+def test_expiry_of_fields_is_replicated_from_level_8_on(level: int) -> None:
+    """Before, nodes of version 0.6.0 have to write the same bytes."""
+    store = KeyValueStore()
+    write_lines(store, f"LEVEL {level} test", "CLOCK 5000", "HSET h f 1 g 2")
+    heard = HeardEffects(store)
+
+    write_lines(
+        store, "HPEXPIRE h 100 FIELDS 2 f missing", "HINCRBY h f 1", "HPERSIST h FIELDS 1 f"
+    )
+
+    expiries = [argv[3:] for argv in heard.take() if argv[0] == b"EVAL"]
+    assert expiries == [[b"h", b"f", b"%d" % (NOW + 5100)]] * (2 if level == 8 else 0)
 
 
 def test_clock_that_goes_back_deletes_what_has_expired_in_the_order_of_names() -> None:

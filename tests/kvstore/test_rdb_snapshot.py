@@ -17,6 +17,7 @@ from kvstore.client.rdb_file import LibraryCode, Record, records
 from kvstore.data.rdb import HashValue, ListValue, SetValue, in_order
 from kvstore.state import rdb_snapshot
 from kvstore.state.libraries import Library, encode_libraries
+from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.state_file import StateDb
 from kvstore.state.store import DATABASES_AGREED, LIBRARIES, KeyValueStore
 from tests.support.cluster import eventually
@@ -35,13 +36,15 @@ def store() -> KeyValueStore:
     return new_store()
 
 
-def _written(store: KeyValueStore, db: StateDb, tmp_path: Path) -> list[Record]:
+def _written(
+    store: KeyValueStore, db: StateDb, tmp_path: Path, dialect: Dialect = Dialect.REDIS_7_0
+) -> list[Record]:
     """What stands in the file."""
     flush(store, db)
     state, path = tmp_path / "state", tmp_path / "dump.rdb"
     state.write_bytes(snapshot(db))
     with path.open("wb") as file:
-        rdb_snapshot.write_file(state, file)
+        rdb_snapshot.write_file(state, file, dialect)
     return _records(path)
 
 
@@ -161,3 +164,30 @@ def test_process_ends_when_its_node_was_killed(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", node], cwd=ROOT, check=True)
 
     eventually(lambda: not [*tmp_path.glob("dump.rdb*")], "it has ended, and left no file")
+
+
+@pytest.mark.parametrize(
+    ("dialect", "header", "content"),
+    [
+        (Dialect.REDIS_7_0, b"REDIS0010", HashValue([(b"f", b"1"), (b"g", b"2")])),
+        (Dialect.REDIS_7_4, b"REDIS0012", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
+        (Dialect.VALKEY_9, b"VALKEY080", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
+    ],
+)
+def test_file_needs_a_newer_reader_only_if_it_has_a_field_that_expires(
+    store: KeyValueStore,
+    db: StateDb,
+    tmp_path: Path,
+    dialect: Dialect,
+    header: bytes,
+    content: object,
+) -> None:
+    write_lines(store, "CLOCK 5000", "HSET h f 1 g 2")
+    _written(store, db, tmp_path, dialect)
+    assert (tmp_path / "dump.rdb").read_bytes().startswith(b"REDIS0010")
+
+    write_lines(store, "HPEXPIRE h 100 FIELDS 1 f")
+    (record,) = _written(store, db, tmp_path, dialect)
+
+    assert (tmp_path / "dump.rdb").read_bytes().startswith(header)
+    assert record[3] == content
