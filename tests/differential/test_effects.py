@@ -25,10 +25,11 @@ from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
+from tests.differential import newer
 from tests.differential.histories import Writer
 from tests.differential.servers import Connection, redis_server
 from tests.support.effects import HeardEffects
-from tests.support.states import flush, open_db, snapshot
+from tests.support.states import flush, open_db, snapshot, write
 
 pytestmark = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed"
@@ -147,3 +148,32 @@ def test_redis_that_gets_a_snapshot_and_then_the_effects_holds_the_same(
             _do(redis, [[b"SELECT", selected], *(commands := effects.take())])
             selected = next((c[1] for c in reversed(commands) if c[0] == b"SELECT"), selected)
             _compare(store, redis, slack_ms)
+
+
+@pytest.mark.slow
+def test_redis_7_that_gets_the_effects_of_newer_commands_holds_the_same(tmp_path: Path) -> None:
+    with redis_server(tmp_path) as address, Connection(address, 2) as redis:
+        for seed in range(1, 16):
+            store = new_store()
+            effects = HeardEffects(store)
+            _do(redis, [[b"FLUSHALL"], [b"SELECT", b"0"]])
+            for argv in newer.requests(seed):
+                with suppress(KVError):
+                    if "write" in check(argv).flags:
+                        write(store, *argv)
+            _do(redis, effects.take())
+            (dump,) = redis.ask(encode_request([b"DUMP", b"s"]))
+
+            theirs = decode_dump(dump[dump.index(b"\r\n") + 2 : -2])
+            ours = read_content(store.keys, store.keys.held(b"s"))
+            assert _entries_and_pending(theirs) == _entries_and_pending(ours), seed
+
+
+def _entries_and_pending(stream: Content) -> object:
+    """The entries of a stream, and which of them are pending for whom, after how many deliveries."""
+    assert isinstance(stream, StreamValue)
+    entries = dict(stream.entries)
+    return entries, [
+        [(each.id, each.consumer, each.deliveries) for each in group.pending if each.id in entries]
+        for group in stream.groups
+    ]

@@ -17,6 +17,7 @@ _ARGUMENTS: Final = {
     **dict.fromkeys(("key", "pattern"), "k"),
     **dict.fromkeys(("value", "old", "message"), '{"a": 1}'),
     "name": "me",
+    "digest": "0" * 16,
     "value...": "several words NX",
     **dict.fromkeys(
         ("increment", "decrement", "timeout-ms", "count", "index", "end", "bit", "n", "length"), "1"
