@@ -79,21 +79,22 @@ def _put_if_changed(keys: Keyspace, key: bytes, value: bytearray | LongString) -
 # ---- Ranges ------------------------------------------------------------------------------------
 
 
-class _Range(NamedTuple):
-    """A part of a string: the bytes that it touches, and the bits of them that do not belong to it."""
-
-    first_byte: int
-    data: bytes
-    outside: int  # as an integer as long as ``data``, with ones for bits outside
-
-    @property
-    def bits(self) -> int:
-        """The data as an integer, with zeros outside."""
-        return int.from_bytes(self.data) & ~self.outside
+_CHUNK_BYTES: Final = 64 * 1024  # Python serves no other thread while it works on one
+_ELEMENT_BYTES: Final = 256  # that take as long as one element of a collection
 
 
-def _range(value: bytes | LongString, words: Sequence[bytes]) -> _Range | None:
-    """What ``start end BYTE|BIT`` stands for; None if that is nothing. Raises BadRequestError."""
+def _chunks(
+    keys: Keyspace, value: bytes | LongString, span: range
+) -> Iterator[tuple[int, int, int]]:
+    """A span of bits in chunks: the position after each, how many bits it has, and these as an integer."""
+    for start in span[:: 8 * _CHUNK_BYTES]:
+        stop = min(start + 8 * _CHUNK_BYTES, span.stop)
+        keys.blocks.require_few((stop - start) // (8 * _ELEMENT_BYTES))
+        yield stop, stop - start, _field(value, start, stop - start)
+
+
+def _range(value: bytes | LongString, words: Sequence[bytes]) -> range:
+    """The positions of the bits that ``start end BYTE|BIT`` stands for. Raises BadRequestError."""
     if len(words) > 3:
         raise syntax_error()
     start = parse_int(words[0]) if words else 0
@@ -105,13 +106,7 @@ def _range(value: bytes | LongString, words: Sequence[bytes]) -> _Range | None:
     length = len(value) * 8 // bits
     start, end = (max(place + length if place < 0 else place, 0) for place in (start, end))
     end = min(end, length - 1)
-    if start > end:
-        return None
-    first, last = start * bits, (end + 1) * bits - 1
-    data = value[first // 8 : last // 8 + 1]
-    before = ((1 << first % 8) - 1) << (8 * len(data) - first % 8)
-    after = (1 << (7 - last % 8)) - 1
-    return _Range(first // 8, data, before | after)
+    return range(start * bits, (end + 1) * bits)
 
 
 @commands.read("BITCOUNT key [start end [BYTE|BIT]]", "2.6.0")
@@ -124,8 +119,7 @@ def bitcount(keys: Keyspace, key: bytes, words: Argv) -> Reply:
         raise syntax_error()
     if len(words) in (2, 3) and parse_int(words[1]) < parse_int(words[0]) < 0:
         return 0  # whatever the unit is, as in Redis
-    part = _range(value, words)
-    return 0 if part is None else part.bits.bit_count()
+    return sum(bits.bit_count() for _, _, bits in _chunks(keys, value, _range(value, words)))
 
 
 def parse_bitpos(argv: Argv) -> int:
@@ -142,14 +136,12 @@ def bitpos(keys: Keyspace, key: bytes, argv: Argv, bit: int) -> Reply:
     value = find_string(keys, key)
     if value is None:
         return -1 if bit else 0
-    part = _range(value, argv[3:])
-    if part is None:
+    span = _range(value, argv[3:])
+    if not span:
         return -1
-    bits, length = part.bits, 8 * len(part.data)
-    if not bit:
-        bits = ~(bits | part.outside) & ((1 << length) - 1)
-    if bits:
-        return 8 * part.first_byte + length - bits.bit_length()
+    for stop, count, bits in _chunks(keys, value, span):
+        if found := bits if bit else bits ^ ((1 << count) - 1):
+            return stop - found.bit_length()
     # Zeros follow the string, unless the end of the range was given.
     return -1 if bit or len(argv) > 4 else 8 * len(value)
 
@@ -181,13 +173,13 @@ def bitop(keys: Keyspace, key: bytes, sources: Argv, name: bytes) -> Reply:
 
     Shorter strings are followed by zeros. The reply is the length of the result.
     """
-    values = [(find_string(keys, source) or b"")[:] for source in sources]
+    values = [find_string(keys, source) or b"" for source in sources]
     length = max(map(len, values))
     if not length:
         if keys.get(key) is not None:
             keys.delete(key)
         return 0
-    numbers = (int.from_bytes(value.ljust(length, b"\0")) for value in values)
+    numbers = (int.from_bytes(value[:].ljust(length, b"\0")) for value in values)
     if name == b"NOT":
         result = next(numbers) ^ ((1 << 8 * length) - 1)
     else:

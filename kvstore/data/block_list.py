@@ -10,7 +10,6 @@ blocks get new numbers from time to time.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
 from typing import Final
 
 from kvstore.data.blocks import ELEMENT
@@ -26,6 +25,7 @@ from kvstore.data.collection import (
 from kvstore.data.layout import BLOCK_BYTES_MAX, DIGITS, DIGITS_MAX, ROOM, WHOLE_BYTES_MAX
 
 _FIRST: Final = b"8000000000000000"  # in the middle: a list grows to both sides
+_SEARCH_COST: Final = 5  # elements that are read in the time that the search of one block takes
 
 
 class BlockList(Collection):
@@ -93,16 +93,21 @@ class BlockList(Collection):
         """The elements from one index to before another."""
         return self._read(start, stop, _values)
 
-    def indexes(self, value: bytes, *, backwards: bool = False) -> Iterator[int]:
-        """Where a value stands, in order or from the end on."""
-        for _, start, places in self._matches(value, backwards=backwards):
-            yield from (start + place for place in places)
+    def indexes(
+        self, value: bytes, *, backwards: bool = False, length: int | None = None
+    ) -> Iterator[int]:
+        """Where a value stands, in order or from the end on, among the first ``length`` elements."""
+        total = len(self)
+        length = total if length is None else length
+        within = range(total - length, total) if backwards else range(length)
+        for _, start, places in self._matches(value, length, backwards=backwards):
+            yield from (start + place for place in places if start + place in within)
 
     def remove(self, value: bytes, limit: int, *, backwards: bool = False) -> int:
         """Remove a value up to so many times, from one end on; returns how often it was there."""
         count = 0
         found: list[tuple[int, list[int]]] = []
-        for at, _, places in self._matches(value, backwards=backwards):
+        for at, _, places in self._matches(value, len(self), backwards=backwards):
             found.append((at, places[: limit - count]))
             count += len(found[-1][1])
             if count == limit:
@@ -115,17 +120,28 @@ class BlockList(Collection):
             self._write(at, self._joined(at, elements), -len(gone))
         return count
 
-    def _matches(self, value: bytes, *, backwards: bool) -> Iterator[tuple[int, int, list[int]]]:
-        """The blocks that have a value: the index of their first element, and its places there."""
+    def _matches(
+        self, value: bytes, length: int, *, backwards: bool
+    ) -> Iterator[tuple[int, int, list[int]]]:
+        """The blocks that have a value: the index of their first element, and its places there.
+
+        The search ends with the block in which it has passed ``length`` elements.
+        """
         value = escape(value)
         mark = ELEMENT + value
         within = mark + ELEMENT
         counts = [len(self)] if self._directory is None else self._directory.counts
-        starts = [*enumerate(accumulate(counts[:-1], initial=0))]
-        for at, start in reversed(starts) if backwards else starts:
+        total, passed = len(self), 0
+        for at in range(len(counts))[:: -1 if backwards else 1]:
+            if passed >= length:
+                return
+            start = total - passed - counts[at] if backwards else passed
+            passed += counts[at]
+            self._blocks.require_few(_SEARCH_COST)
             block = self._block(at)
             # Most blocks have nothing like it, and take one search.
             if mark in block and (within in block or block.endswith(mark)):
+                self._blocks.require_few(counts[at])
                 places = [i for i, element in enumerate(self._sorted(block)) if element == value]
                 yield at, start, places[::-1] if backwards else places
 

@@ -35,6 +35,8 @@ from kvstore.data.layout import (
 
 VALUE: Final = b"\xfe"
 _MANY: Final = 100  # ranks from which on they are looked up together
+_FIRST_BATCH: Final = 64
+_RANK_COST: Final = 50  # elements that are read in the time that one ``rank`` takes
 _SCANNED_BYTES_MAX: Final = 256 * 1024  # in one step, whatever a client asks for
 Pair = tuple[bytes, bytes]
 _FIRST: Final = itemgetter(0)  # names alone compare in a third of the time of pairs
@@ -264,6 +266,13 @@ class BlockMap(Collection):
                 found = []
         yield found
 
+    def name_batches(self) -> Iterator[list[bytes]]:
+        """All names, in batches that double in size. Only the batches that are taken cost anything."""
+        start, size = 0, _FIRST_BATCH
+        while start < len(self):
+            yield self.names_between(start, start + size)
+            start, size = start + size, 2 * size
+
     def names(self) -> list[bytes]:
         return self.words()[::2]
 
@@ -275,6 +284,11 @@ class BlockMap(Collection):
         at = self._place(name)
         before = self._directory.before(at) if self._directory is not None else 0
         return before + bisect_left(sorted(map(_name, self._sorted(self._block(at)))), name)
+
+    def count_between(self, start: bytes, stop: bytes) -> int:
+        """How many names there are from one to before another."""
+        self._blocks.require_few(2 * _RANK_COST)
+        return self.rank(stop) - self.rank(start)
 
     def slice(self, start: int, stop: int) -> list[Pair]:
         """The pairs from one rank to before another."""

@@ -21,7 +21,7 @@ import struct
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, chain, starmap
+from itertools import accumulate, chain, islice, starmap
 from math import inf
 from operator import itemgetter
 from typing import Any, Final, TypeVar
@@ -53,6 +53,7 @@ NO_LIMIT: Final = inf  # however much is taken from it
 _GROUP: Final = 128  # blocks whose elements are counted together
 # From so many on, new lists are made sooner than they come into the old ones.
 _MANY_BLOCKS: Final = 30
+_ONE_BY_ONE_MAX: Final = 200  # blocks that leave a list faster than a new list is made
 
 
 # Of a block: its boundary, its key, and how many elements it has.
@@ -168,8 +169,9 @@ class Directory(Rows):
 
     def delete(self, start: int, stop: int) -> None:
         """These blocks are gone."""
-        if stop - start == 1:
-            del self.by_age[bisect_left(self.by_age, self.keys[start])]
+        if stop - start < _ONE_BY_ONE_MAX:
+            for key in self.keys[start:stop]:
+                del self.by_age[bisect_left(self.by_age, key)]
         else:
             gone = set(self.keys[start:stop])
             self.by_age = [key for key in self.by_age if key not in gone]
@@ -224,6 +226,7 @@ def _locate(counts: list[int], index: int) -> tuple[int, int]:
 _ALL: Final = 2**62  # as many elements as there are
 PART_MAX: Final = 1000
 SORTED_MAX: Final = 10_000  # at once, while others may ask for the interpreter
+_HEAP_SHARE: Final = 50  # a heap finds fewer than one in so many items faster than a sort
 READ_ALONE: Final = 10  # elements that are read together in the time that one takes
 
 
@@ -326,6 +329,10 @@ class Blocks:
         if self.read_max < 0:
             raise LongReadError
 
+    def is_long(self, count: int) -> bool:
+        """Whether ``require_few`` would raise. Only then may a command return a ``Later`` itself."""
+        return count > self.read_max
+
     def steps(self, count: int) -> Iterator[tuple[int, int]]:
         """From where to where each part of a reply goes that has so many elements."""
         if count <= self.part_max:
@@ -335,20 +342,31 @@ class Blocks:
             yield start, min(start + self.part_max, count)
 
     def in_order(
-        self, items: Iterable[_T], key: Callable[[_T], Any], *, is_reversed: bool = False
+        self,
+        items: Iterable[_T],
+        key: Callable[[_T], Any],
+        *,
+        is_reversed: bool = False,
+        limit: int | None = None,
     ) -> list[_T]:
-        """These items sorted. On a frozen copy others are served meanwhile, and it takes longer.
+        """These items sorted, or the first ``limit`` of them. On a frozen copy others are served meanwhile.
 
         Python serves no other thread while it sorts, so it sorts parts, and merges them step by step.
         """
         items = [*items]
+        if limit is not None and limit < len(items) // _HEAP_SHARE:
+            return (heapq.nlargest if is_reversed else heapq.nsmallest)(limit, items, key)
         if self.part_max == _ALL or len(items) <= SORTED_MAX:
-            return sorted(items, key=key, reverse=is_reversed)
+            return sorted(items, key=key, reverse=is_reversed)[:limit]
         starts = range(0, len(items), SORTED_MAX)
         parts = [items[start : start + SORTED_MAX] for start in starts]
         for part in parts:
             part.sort(key=key, reverse=is_reversed)
-        return [*heapq.merge(*parts, key=key, reverse=is_reversed)]
+        return [
+            *islice(
+                heapq.merge(*parts, key=key, reverse=is_reversed), limit and min(limit, len(items))
+            )
+        ]
 
     def reply(self, parts: Iterator[Reply]) -> Reply:
         """The reply that has these parts. It is whole unless this is a frozen copy."""
@@ -364,6 +382,12 @@ class Blocks:
         for part in filter(is_pointer, parts):
             rows = self._rows_of(part)
             copy._rows[rows.id] = rows.copy()
+        return copy
+
+    def frozen_whole(self) -> Blocks:
+        """Like ``frozen``, with the blocks of all values."""
+        copy = self.frozen(())
+        copy._rows = {number: rows.copy() for number, rows in self._rows.items()}
         return copy
 
     def size_bytes(self, part: bytes) -> int:

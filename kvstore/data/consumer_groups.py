@@ -31,6 +31,7 @@ from kvstore.data.block_map import BlockMap
 from kvstore.data.moment import Moment
 from kvstore.data.stream_ids import ID_MAX, pack_id, pack_int, unpack_id, unpack_ints
 from kvstore.data.stream_state import Stream
+from kvstore.version import STREAM_CLAIMS_LEVEL
 
 _GROUP: Final = b"g"
 _CONSUMER: Final = b"c"
@@ -128,9 +129,22 @@ class Group:
 
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove a consumer and its pending entries; how many those were."""
-        count = self.acknowledge(
-            [number for number, _ in self._ids(_OWNED + pack_int(consumer.number))]
-        )
+        count = self.owned_count(consumer.number)
+        # Ranges go block by block. That leaves other blocks than before, so it needs a level.
+        if self.moment.level < STREAM_CLAIMS_LEVEL:
+            self.acknowledge([pending.id for pending in self.owned(consumer.number)])
+        elif count == self.pending_count:
+            _delete(self.rows, _PENDING, self.number)
+            _delete(self.rows, _IDLE, self.number)
+            _delete(self.rows, _OWNED, consumer.number)
+        else:
+            start, stop = map(self.rows.rank, _range(_OWNED, consumer.number))
+            owned, prefix = _OWNED + pack_int(consumer.number), _PENDING + pack_int(self.number)
+            names = self.rows.names_between(start, stop)
+            self.rows.delete(start, stop)
+            found = self.rows.take_all([prefix + name[len(owned) :] for name in names])
+            if self.sequence is not None:
+                self._unindex(found.values())
         self.rows.remove(_NUMBER + pack_int(consumer.number))
         self.rows.remove(self._consumer_row(consumer.name))
         return count
@@ -152,9 +166,7 @@ class Group:
             assert pending is not None, "a consumer owns an entry that is not pending"
             yield pending
 
-    def _ids(
-        self, prefix: bytes, first: int = 0, last: int = ID_MAX
-    ) -> Iterator[tuple[int, bytes]]:
+    def _ids(self, prefix: bytes, first: int, last: int) -> Iterator[tuple[int, bytes]]:
         for name, value in self.rows.pairs(prefix + pack_id(first), prefix + pack_id(last) + b"\0"):
             yield unpack_id(name[len(prefix) :]), value
 
@@ -377,8 +389,7 @@ def _range(kind: bytes, number: int) -> tuple[bytes, bytes]:
 
 
 def _count(rows: BlockMap, kind: bytes, number: int) -> int:
-    start, stop = _range(kind, number)
-    return rows.rank(stop) - rows.rank(start)
+    return rows.count_between(*_range(kind, number))
 
 
 def _delete(rows: BlockMap, kind: bytes, number: int) -> None:

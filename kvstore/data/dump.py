@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from kvstore.data.blocks import length_of
 from kvstore.data.contents import read_content, write_content
 from kvstore.data.crc64 import crc64
 from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
 from kvstore.data.rdb import Content, ForeignTypeError, RdbError, Reader, read_value, write_value
+from kvstore.data.value_types import LONG_STRING, type_of, unpack
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, Expiry, parse_expiry, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply
@@ -25,6 +27,7 @@ VERSION: Final = 10  # of the format, as Redis 7.0 writes it
 # For all nodes hold still while one reads the elements: some 30 ms a MiB.
 DUMP_BYTES_MAX: Final = 32 * 1024 * 1024
 _MEMORY_FACTOR: Final = 4  # a value takes less than so many times the memory of its dump
+_ELEMENT_BYTES: Final = 32  # of a string, that take as long as one element of a collection
 _TRAILER_BYTES: Final = 10
 # Of a RESTORE that all members can do from level 4 on.
 OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
@@ -95,8 +98,13 @@ def dump(keys: Keyspace, key: bytes) -> Reply:
     value = keys.get(key)
     if value is None:
         return None
-    if keys.memory_usage(key) > _MEMORY_FACTOR * DUMP_BYTES_MAX:
+    size_bytes = keys.memory_usage(key)
+    if size_bytes > _MEMORY_FACTOR * DUMP_BYTES_MAX:
         raise _too_large("DUMP")
+    if isinstance(value, str) and type_of(value) is LONG_STRING:
+        if length_of(*unpack(value)) > DUMP_BYTES_MAX:
+            raise _too_large("DUMP")
+        keys.blocks.require_few(size_bytes // _ELEMENT_BYTES)
     data = encode_dump(read_content(keys, value))
     if len(data) > DUMP_BYTES_MAX:
         raise _too_large("DUMP")

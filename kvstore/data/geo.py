@@ -322,8 +322,11 @@ def _find_places(blocks: Blocks, members: SortedSet, search: Search) -> list[_Fo
     places = _places_within(blocks, members, center, area)
     found = [*islice(places, search.limit if search.is_any else None)]
     if search.order or (search.limit is not None and not search.is_any):
-        found.sort(key=lambda each: each.distance_m, reverse=search.order == b"DESC")
-    return found[: search.limit]
+        is_reversed = search.order == b"DESC"
+        return blocks.in_order(
+            found, lambda each: each.distance_m, is_reversed=is_reversed, limit=search.limit
+        )
+    return found
 
 
 @commands.read(

@@ -23,8 +23,8 @@ from kvstore.protocol.arguments import (
     printable,
     syntax_error,
 )
-from kvstore.protocol.patterns import compile_glob
-from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
+from kvstore.protocol.patterns import Matcher, compile_glob
+from kvstore.protocol.replies import OK, Argv, Later, Reply, SimpleString
 
 commands: Final = Commands("generic")
 # No client may send these: they are for the log, and for WATCH.
@@ -64,9 +64,17 @@ def check_keys(argv: Argv) -> None:
 def keys_(keys: Keyspace, pattern: bytes) -> Reply:
     """Returns all keys that match a glob pattern."""
     matches = compile_glob(pattern)
+    if keys.blocks.is_long(len(keys)):
+        names, gone = [*keys], _expired_matches(keys, matches)
+        return Later(lambda: [key for key in names if matches(key) and key not in gone])
     found = [key for key in keys if matches(key)]
     keys.report_expired(found)
     return [key for key in found if keys.get(key) is not None]
+
+
+def _expired_matches(keys: Keyspace, matches: Matcher) -> set[bytes]:
+    """The keys that match, and are stored beyond their deadline. Raises ExpiredKeysError."""
+    return {key for key in keys.overdue() if matches(key) and keys.get(key) is None}
 
 
 @commands.read("DBSIZE", "1.0.0 fast", group="server", also="keyspace")
@@ -84,6 +92,19 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
     position, options = parse_cursor(argv[1]), parse_scan_options(argv, 2)
     matches = compile_glob(options.pattern)
     page, position = keys.order().page(position, options.count_min)
+    if keys.blocks.is_long(len(page)):
+        values, gone = keys.stored(page), _expired_matches(keys, matches)
+
+        def select() -> Reply:
+            selected = {
+                key: None
+                for key, value in zip(page, values, strict=True)
+                if value is not None and key not in gone and matches(key)
+                if options.type in (None, _type_name(value))
+            }
+            return [b"%d" % position, [*selected]]
+
+        return Later(select)
     found = [key for key in dict.fromkeys(page) if matches(key)]
     keys.report_expired(found)
     found = [key for key in found if keys.is_alive(key)]

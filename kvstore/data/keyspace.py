@@ -308,14 +308,42 @@ class Keyspace:
         """
         values = {name: value for name in names if (value := self.get(name)) is not None}
         texts = [value for value in values.values() if isinstance(value, str)]
+        blocks = self.blocks.frozen(part for text in texts for part in unpack(text))
+        keys = self._frozen(values, blocks)
+        keys._versions = {name: self._versions[name] for name in values}
+        return keys
+
+    def frozen_whole(self) -> Keyspace:
+        """Like ``frozen`` for all keys, without their versions. Takes about 20 ms per million."""
+        gone = [key for key in self.overdue() if self.get(key) is None]
+        values = self._values.copy()
+        for key in gone:
+            del values[key]
+        return self._frozen(values, self.blocks.frozen_whole())
+
+    def _frozen(self, values: dict[bytes, Value], blocks: Blocks) -> Keyspace:
         moment = copy(self.moment)
         moment.now_ms = moment.stamp_ms
         moment.hits = moment.misses = 0
-        blocks = self.blocks.frozen(part for text in texts for part in unpack(text))
         keys = Keyspace(moment, self.number, self.databases, blocks)
         keys._values = values
-        keys._versions = {name: self._versions[name] for name in values}
         return keys
+
+    def stored(self, names: Iterable[bytes]) -> list[Value | None]:
+        """What each of these keys holds, even if it has expired."""
+        return [*map(self._values.get, names)]
+
+    def overdue(self) -> set[bytes]:
+        """The stored keys that may have expired: all that have are among them. Visits no others."""
+        found = set()
+        for heap, offset_ms in zip(self._heaps, (0, self.moment.clock_offset_ms), strict=True):
+            nodes = [0]
+            while nodes:
+                at = nodes.pop()
+                if at < len(heap) and heap[at][0] <= self.moment.now_ms + offset_ms:
+                    found.add(heap[at][1])
+                    nodes += (2 * at + 1, 2 * at + 2)
+        return {key for key in found if key in self._values}
 
     def deadline_after(self, expiry: Expiry) -> Deadline:
         """The deadline that a command asks for; it may have passed already."""

@@ -63,7 +63,12 @@ def lcs(keys: Keyspace, names: Argv, options: Options) -> Reply:
         raise BadRequestError("The specified keys must contain string values") from None
     if len(one) * len(another) > CELLS_MAX:
         raise TooLargeError(f"LCS compares values whose lengths multiplied are {CELLS_MAX} at most")
+    if not (len(one) and len(another)):
+        one = another = b""
+    keys.blocks.require_few(len(one) + len(another))
     one, another = one[:], another[:]
+    if options.only_length and len(one) > len(another):  # each byte of the first one makes a row
+        one, another = another, one
     rows = growth(one, another)
     length = rows[-1].bit_count()
     if options.only_length:
@@ -114,8 +119,9 @@ def common_bytes(one: bytes, another: bytes, rows: Sequence[int]) -> Iterator[tu
             yield i, j
         elif rows[i] >> (j - 1) & 1:
             i -= 1
-        else:
-            j -= 1
+        else:  # to the next byte that is common, or at which the row grows
+            grows_at = (rows[i] & (1 << j) - 1).bit_length()
+            j = max(grows_at, another.rfind(one[i - 1], grows_at, j) + 1)
 
 
 def _parts(pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int, int]]:

@@ -6,7 +6,7 @@ The blocking commands answer as in Redis' transactions: at once, and with null i
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Final, NamedTuple
 
 from kvstore.data.block_list import BlockList
@@ -128,13 +128,7 @@ _RANK_ZERO: Final = (
 def lpos(keys: Keyspace, key: bytes, element: bytes, options: LposOptions) -> Reply:
     """Returns the position of an element, or several positions."""
     rank, limit, length = options
-    elements = _elements(keys, key)
-    length = length or len(elements)
-    if rank > 0:
-        places = takewhile(lambda index: index < length, elements.indexes(element))
-    else:
-        first = len(elements) - length
-        places = takewhile(lambda index: index >= first, elements.indexes(element, backwards=True))
+    places = _elements(keys, key).indexes(element, backwards=rank < 0, length=length or None)
     found = islice(places, abs(rank) - 1, None)
     return next(found, None) if limit is None else [*islice(found, limit or None)]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import reduce
 from itertools import zip_longest
 from typing import Final
 
@@ -187,6 +188,19 @@ def _inter(sets: Sequence[BlockMap]) -> list[bytes]:
     return names
 
 
+def count_common(sets: Sequence[BlockMap], limit: int | None) -> int:
+    """The size of the intersection, or ``limit`` if that is less: then the work ends there."""
+    if limit is None:
+        return len(_inter(sets))
+    smallest, *others = sorted(sets, key=len)
+    count = 0
+    for names in smallest.name_batches():
+        count += len(reduce(_held, others, names))
+        if count >= limit:
+            return limit
+    return count
+
+
 def _union(sets: Sequence[BlockMap]) -> list[bytes]:
     return [*dict.fromkeys(name for members in sets for name in members.names())]
 
@@ -262,4 +276,4 @@ def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:
 def sintercard(keys: Keyspace, asked: tuple[Argv, int | None]) -> Reply:
     """Returns how many members all of these sets have in common."""
     names, limit = asked
-    return len(_inter(_all_members(keys, names))[:limit])
+    return count_common(_all_members(keys, names), limit)

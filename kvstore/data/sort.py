@@ -6,6 +6,7 @@ There is no locale: ALPHA compares bytes, on every node alike.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.data import sorted_sets
@@ -18,9 +19,12 @@ from kvstore.data.keyspace import Keyspace
 from kvstore.data.sorted_sets import SortedSet
 from kvstore.data.value_types import LIST, SET, WrongTypeError, type_of
 from kvstore.protocol.arguments import options_of, parse_double, parse_int, syntax_error
-from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.replies import Argv, Later, Reply
 
 commands: Final = Commands("generic", level=6)
+
+_LOOK_UP_COST: Final = 4  # elements that are read in the time that a pattern takes to find one key
+_COPIED_PER_LOOK_UP: Final = 20  # keys of a database that are copied in that time
 
 
 class SortOptions(NamedTuple):
@@ -41,7 +45,17 @@ class SortOptions(NamedTuple):
     @property
     def reads_others(self) -> bool:
         """Whether a pattern leads to keys that the request does not name."""
-        return any(b"*" in pattern for pattern in (self.by or b"", *self.gets))
+        return bool(self.key_patterns)
+
+    @property
+    def key_patterns(self) -> list[bytes]:
+        """The patterns that lead to keys."""
+        return [pattern for pattern in (self.by or b"", *self.gets) if b"*" in pattern]
+
+    @property
+    def is_sorting(self) -> bool:
+        """Whether the elements are compared at all."""
+        return self.by is None or b"*" in self.by
 
     def part(self, length: int) -> slice:
         """Which of so many elements are asked for."""
@@ -103,13 +117,31 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
 
     SORT_RO: Like SORT, but can only read.
     """
-    if options.reads_others:  # which a frozen copy lacks
+    if options.reads_others:  # which the store's frozen copy would lack
+        length = len(_collection(keys, key))
+        count = length if options.is_sorting else len(range(length)[options.part(length)])
+        look_ups = count * len(options.key_patterns)
+        is_long = keys.blocks.is_long(_LOOK_UP_COST * look_ups)
         keys.blocks.read_max = NO_LIMIT
-    if options.by is not None and b"*" not in options.by:
-        elements = _elements(keys, key, options)
-    else:
+        if is_long:
+            return Later(partial(_sort, _frozen(keys, key, options, look_ups), key, options))
+    return _sort(keys, key, options)
+
+
+def _frozen(keys: Keyspace, key: bytes, options: SortOptions, look_ups: int) -> Keyspace:
+    """A frozen copy with all keys to which the patterns lead."""
+    if len(keys) < _COPIED_PER_LOOK_UP * look_ups:
+        return keys.frozen_whole()
+    elements = _elements(keys, key, SortOptions() if options.is_sorting else options)
+    patterns = [*map(_split_pattern, options.key_patterns)]
+    return keys.frozen([key, *(a + element + b for a, b, _ in patterns for element in elements)])
+
+
+def _sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
+    if options.is_sorting:
         elements = _in_order(keys, _elements(keys, key, SortOptions()), options)
-        elements = elements[options.part(len(elements))]
+    else:
+        elements = _elements(keys, key, options)
     found: Sequence[bytes | None] = elements
     if options.gets:
         readers = [_reader(keys, pattern) for pattern in options.gets]
@@ -122,20 +154,23 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     return len(found)
 
 
+def _collection(keys: Keyspace, key: bytes) -> BlockList | BlockMap | SortedSet:
+    """The list, set or sorted set that a key holds. Raises WrongTypeError."""
+    value = keys.get(key)
+    kind = type_of(value) if isinstance(value, str) else None
+    if kind is LIST:
+        return BlockList(keys.blocks, *keys.parts(key, LIST))
+    if kind is SET:
+        return BlockMap(keys.blocks, *keys.parts(key, SET))
+    return sorted_sets.find(keys, key)
+
+
 def _elements(keys: Keyspace, key: bytes, options: SortOptions) -> list[bytes]:
     """The elements in their own order, as many as the options ask for.
 
     Those of a set have none, so they are in that of their bytes. Raises WrongTypeError.
     """
-    value = keys.get(key)
-    kind = type_of(value) if isinstance(value, str) else None
-    elements: BlockList | BlockMap | SortedSet
-    if kind is LIST:
-        elements = BlockList(keys.blocks, *keys.parts(key, LIST))
-    elif kind is SET:
-        elements = BlockMap(keys.blocks, *keys.parts(key, SET))
-    else:
-        elements = sorted_sets.find(keys, key)
+    elements = _collection(keys, key)
     length = len(elements)
     start, stop, _ = options.part(length).indices(length)
     if options.is_descending:
@@ -146,18 +181,19 @@ def _elements(keys: Keyspace, key: bytes, options: SortOptions) -> list[bytes]:
 
 
 def _in_order(keys: Keyspace, elements: list[bytes], options: SortOptions) -> list[bytes]:
+    """The sorted elements that LIMIT asks for."""
+    part = options.part(len(elements))
+    in_order = partial(keys.blocks.in_order, is_reversed=options.is_descending, limit=part.stop)
     weights: Sequence[bytes | None] = elements
     if options.by is not None:
         weights = [*map(_reader(keys, options.by), elements)]
+    # No tuples as sort keys: they compare three times as slowly, and keep the garbage collector busy.
     if options.is_alpha:
-        texts = [(weight is not None, weight or b"") for weight in weights]
-        order = keys.blocks.in_order(
-            range(len(texts)), texts.__getitem__, is_reversed=options.is_descending
-        )
-        return [elements[i] for i in order]
-    pairs = zip(map(_number, weights), elements, strict=True)
-    ordered = keys.blocks.in_order(pairs, lambda pair: pair, is_reversed=options.is_descending)
-    return [element for _, element in ordered]
+        texts = [b"" if weight is None else b"+" + weight for weight in weights]
+    else:
+        pairs = zip(map(_number, weights), elements, strict=True)
+        texts = [sorted_sets.order_key(element, number) for number, element in pairs]
+    return [elements[i] for i in in_order(range(len(texts)), texts.__getitem__)[part]]
 
 
 def _number(weight: bytes | None) -> float:
@@ -169,17 +205,23 @@ def _number(weight: bytes | None) -> float:
     return parse_double(text.lstrip(), "One or more scores can't be converted into double")
 
 
+def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes]:
+    """What stands before and after the element in the name of the key, and the field or b""."""
+    before, _, after = pattern.partition(b"*")
+    end, _, field = after.partition(b"->")
+    return before, end if field else after, field
+
+
 def _reader(keys: Keyspace, pattern: bytes) -> Callable[[bytes], bytes | None]:
     """Finds what stands where the pattern of a BY or GET leads from an element."""
-    before, star, after = pattern.partition(b"*")
-    if not star:
+    if b"*" not in pattern:
         return (lambda element: element) if pattern == b"#" else (lambda element: None)
-    end, _, field = after.partition(b"->")
+    before, after, field = _split_pattern(pattern)
 
     def read(element: bytes) -> bytes | None:
         try:
             if field:
-                return find_fields(keys, before + element + end).get(field)
+                return find_fields(keys, before + element + after).get(field)
             value = keys.get(before + element + after)
             return value if value is None or type(value) is bytes else keys.whole(value)
         except WrongTypeError:

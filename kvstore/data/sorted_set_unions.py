@@ -15,6 +15,7 @@ from kvstore.data.block_map import BlockMap
 from kvstore.data.blocks import READ_ALONE
 from kvstore.data.declare import Commands
 from kvstore.data.keyspace import Keyspace
+from kvstore.data.sets import count_common
 from kvstore.data.sorted_sets import Scored, SortedSet, find, store, with_scores
 from kvstore.data.value_types import SET, type_of
 from kvstore.errors import BadRequestError
@@ -89,16 +90,16 @@ class _PlainSet:
     """A set, as a sorted set in which each score is 1."""
 
     def __init__(self, members: BlockMap) -> None:
-        self._members = members
+        self.members = members
 
     def __len__(self) -> int:
-        return len(self._members)
+        return len(self.members)
 
     def scores(self, members: Iterable[bytes]) -> dict[bytes, float]:
-        return dict.fromkeys(self._members.get_all(members), 1.0)
+        return dict.fromkeys(self.members.get_all(members), 1.0)
 
     def pairs(self) -> list[Scored]:
-        return [(member, 1.0) for member in self._members.names()]
+        return [(member, 1.0) for member in self.members.names()]
 
 
 _Members = SortedSet | _PlainSet
@@ -223,5 +224,5 @@ def zcombinestore(keys: Keyspace, destination: bytes, operation: Operation) -> R
 @commands.read("ZINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_operation)
 def zintercard(keys: Keyspace, operation: Operation) -> Reply:
     """Returns how many members all of these sorted sets have in common."""
-    sources = [_find(keys, key) for key in operation.keys]
-    return len(_inter(sources, operation)[: operation.limit])
+    sets = [_find(keys, key).members for key in dict.fromkeys(operation.keys)]
+    return count_common(sets, operation.limit)

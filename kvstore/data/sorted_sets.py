@@ -44,6 +44,11 @@ class SortedSet:
         """What the value has to hold now."""
         return self._scores.part, self._order.part
 
+    @property
+    def members(self) -> BlockMap:
+        """The members as a set, to be read."""
+        return self._scores
+
     def __len__(self) -> int:
         return len(self._scores)
 
@@ -212,6 +217,11 @@ def _scored(names: Iterable[bytes]) -> list[Scored]:
 
 
 # ---- Scores as bytes in the order of the numbers -------------------------------------------------
+
+
+def order_key(member: bytes, score: float) -> bytes:
+    """Bytes that compare as the members of a sorted set do: by score, then by name."""
+    return _encode(score) + member
 
 
 def _encode(score: float) -> bytes:

@@ -20,7 +20,7 @@ from kvstore.data.long_strings import (
     require_length,
     save_string,
 )
-from kvstore.data.value_types import LONG_STRING, WrongTypeError, type_of
+from kvstore.data.value_types import LONG_STRING, type_of
 from kvstore.errors import BadRequestError, MismatchError, TooLargeError
 from kvstore.protocol.arguments import (
     DECIMAL_DIGITS_MAX,
@@ -57,25 +57,25 @@ def get(keys: Keyspace, key: bytes) -> Reply:
     return value if type(value) is bytes else as_reply(keys, value)
 
 
-def _string_or_none(keys: Keyspace, key: bytes) -> Reply:
-    """The string that a key holds. None if it holds anything else: one wrong key fails no MGET."""
-    try:
-        return as_reply(keys, keys.get(key))
-    except WrongTypeError:
-        return None
-
-
 @commands.read("MGET key [key ...]", "1.0.0 fast")
 def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
-    values = [_string_or_none(keys, key) for key in names]
+    values: list[Reply] = []
+    size_bytes = 0  # the reply has a copy for each time that a key is named
+    for key in names:
+        value: Reply = keys.get(key)
+        if type(value) is bytes:
+            size_bytes += len(value)
+        elif isinstance(value, str):  # one key of another type fails no MGET
+            value = as_reply(keys, value) if type_of(value) is LONG_STRING else None
+            size_bytes += reply_size_bytes(value)
+        if size_bytes > VALUE_BYTES_MAX:
+            raise TooLargeError(f"the values of one MGET may have {VALUE_BYTES_MAX} bytes at most")
+        values.append(value)
     misses = values.count(None)
     keys.moment.misses += misses
     keys.moment.hits += len(values) - misses
-    # The reply has a copy for each time that a key is named.
-    if reply_size_bytes(values) > VALUE_BYTES_MAX:
-        raise TooLargeError(f"the values of one MGET may have {VALUE_BYTES_MAX} bytes at most")
     return values
 
 
@@ -85,7 +85,9 @@ def strlen(keys: Keyspace, key: bytes) -> Reply:
     return len(find_string(keys, key) or b"")
 
 
-_DIGESTED_BYTES: Final = 16  # that take as long to hash as one element takes to read
+# So many bytes take as long to hash, or to copy, as one element of a collection takes to read.
+_DIGESTED_BYTES: Final = 16
+_COPIED_BYTES: Final = 512
 
 
 # Unlike other reads it has a level: transactions put their reads into the log.
@@ -113,7 +115,9 @@ def getrange(keys: Keyspace, key: bytes, start: bytes, end: bytes) -> Reply:
     first, last = (
         position + len(value) if position < 0 else position for position in (left, right)
     )
-    return value[max(first, 0) : max(last, 0) + 1]
+    span = range(len(value))[max(first, 0) : max(last, 0) + 1]
+    keys.blocks.require_few(len(span) // _COPIED_BYTES)
+    return value[span.start : span.stop]
 
 
 # ---- Setting -----------------------------------------------------------------------------------

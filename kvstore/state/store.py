@@ -489,6 +489,8 @@ class KeyValueStore:
                         raise LongReadError
                     else:
                         reply = read(keys, argv)
+                        if type(reply) is Later:
+                            reply = self._timed(argv, reply.make)
                 except LongReadError:
                     assert read is not None
                     reply = self._read_later(keys, argv, read)
@@ -519,19 +521,29 @@ class KeyValueStore:
         frozen = keys.frozen(dict.fromkeys(keys_of(lookup(argv), argv)))
 
         def make() -> Reply:
-            began_s = self.slow_log.busy_clock()  # that others are served meanwhile does not count
             try:
                 return read(frozen, argv)
-            except KVError as error:
-                return error
             finally:
                 self.moment.hits += frozen.moment.hits
                 self.moment.misses += frozen.moment.misses
+
+        return self._timed(argv, make)
+
+    def _timed(self, argv: Argv, make: Callable[[], Reply]) -> Later:
+        """A deferred reply that tells the slow log its time, and is the error if ``make`` raises one."""
+
+        def timed() -> Reply:
+            began_s = self.slow_log.busy_clock()  # that others are served meanwhile does not count
+            try:
+                return make()
+            except KVError as error:
+                return error
+            finally:
                 busy_s = self.slow_log.busy_clock() - began_s
                 if busy_s >= self.slow_log.slower_than_s:
                     self.slow_log.note(busy_s, [argv])
 
-        return Later(make)
+        return Later(timed)
 
     def due(self, now_ms: int, limit: int, database: int = 0) -> list[tuple[bytes, Deadline]]:
         """See ``Keyspace.due``."""

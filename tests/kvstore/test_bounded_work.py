@@ -1,0 +1,174 @@
+"""Work ends at a LIMIT, and long reads leave the store's lock. The tests count blocks, not time."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.data import strings
+from kvstore.data.blocks import Blocks
+from kvstore.data.lcs import common_bytes, growth
+from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.stream_state import Stream
+from kvstore.errors import TooLargeError
+from kvstore.protocol.replies import Later
+from kvstore.state import store as store_module
+from kvstore.state.payload import PLAIN
+from kvstore.state.store import KeyValueStore
+from kvstore.state.transactions import encode_exec
+from tests.support.states import NOW, read_made, read_one, write, write_lines
+
+_NUMBERS = [b"%d" % number for number in range(5000)]
+
+
+def _words(line: str) -> list[bytes]:
+    return line.encode().split()
+
+
+@pytest.fixture(scope="module")
+def large() -> KeyValueStore:
+    """Collections of 5,000 elements, which no test changes."""
+    store = new_store()
+    write(store, b"SADD", b"s", *_NUMBERS)
+    write(store, b"ZADD", b"z", *(word for number in _NUMBERS for word in (number, number)))
+    write(store, b"RPUSH", b"l", *_NUMBERS)
+    return store
+
+
+@pytest.mark.parametrize(
+    ("line", "reply"),
+    [
+        ("SINTERCARD 2 s s LIMIT 10", 10),
+        ("ZINTERCARD 2 z s LIMIT 10", 10),
+        ("LPOS l 4000 MAXLEN 10", None),
+        ("LPOS l 7 RANK -1 MAXLEN 10", None),
+        ("LPOS l 4995 RANK -1 MAXLEN 5", 4995),
+    ],
+)
+def test_read_ends_at_its_limit(large: KeyValueStore, line: str, reply: object) -> None:
+    with patch.object(Blocks, "read", autospec=True, side_effect=Blocks.read) as read:
+        assert read_made(large, _words(line), NOW) == reply
+
+    assert read.call_count < 8
+
+
+@pytest.mark.parametrize("limit", [1, 64, 65, 4999, 5000, 5001])
+def test_intersection_is_counted_up_to_the_limit(large: KeyValueStore, limit: int) -> None:
+    assert read_made(large, _words(f"ZINTERCARD 2 s z LIMIT {limit}"), NOW) == min(limit, 5000)
+
+
+@pytest.fixture
+def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
+    """A store in which a read of more than 20 elements counts as long."""
+    monkeypatch.setattr(store_module, "READ_MAX", 20)
+    store = new_store()
+    write(store, b"RPUSH", b"l", *_NUMBERS[:30])
+    write(store, b"SET", b"bits", bytes(200_000) + b"\x10")
+    write_lines(store, *(f"SET w{n} {n % 7}" for n in range(30)))
+    write_lines(store, *(f"HSET h{n} f {-n} pad {'x' * 5000}" for n in range(30)))
+    write_lines(store, "SET w3 9 PX 10", "HSET w-hash f 1", "HPEXPIRE w-hash 10 FIELDS 1 f")
+    return store
+
+
+@pytest.mark.parametrize("other_keys", [0, 2000])  # SORT copies all keys, or those that it needs
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("KEYS w*", "SCAN 0 COUNT 9000 MATCH w*", "SCAN 0 COUNT 9000 TYPE hash"),
+        *("BITCOUNT bits", "BITPOS bits 1", "GETRANGE bits 0 -1", "DUMP bits", "LPOS l 29"),
+        *("SORT_RO l BY w* GET # GET w*", "SORT l BY h*->f DESC", "SORT l BY no GET h*->f"),
+    ],
+)
+def test_long_read_is_made_later_of_the_state_at_its_start(
+    store: KeyValueStore, line: str, other_keys: int
+) -> None:
+    write(store, b"MSET", b"k", b"", *(word for n in _NUMBERS[:other_keys] for word in (n, n)))
+    write(store, b"SET", b"now", b"later", stamp_ms=NOW + 10)  # w3 and w-hash have expired
+
+    reply = read_one(store, _words(line), NOW + 10)
+    in_transaction: Any = write(store, *encode_exec([(PLAIN, _words(line))]), stamp_ms=NOW + 10)
+    write_lines(store, "SET w1 99", "HSET h2 f 99", "SETBIT bits 0 1", "LPOP l", "DEL w5")
+
+    assert isinstance(reply, Later)
+    assert [reply.make()] == in_transaction
+
+
+@pytest.mark.parametrize("line", ["KEYS w*", "SCAN 0 COUNT 9000", "SORT_RO l BY w*"])
+def test_long_read_hides_no_key_before_the_log_says_that_it_has_expired(
+    store: KeyValueStore, line: str
+) -> None:
+    with pytest.raises(ExpiredKeysError):
+        read_one(store, _words(line), NOW + 10)
+
+
+def test_bits_are_found_and_counted_across_chunks() -> None:
+    chance, store = random.Random(1), new_store()
+    size = 8 * 200_000
+    ones = sorted({*chance.sample(range(size), 6), 8 * 65536 - 1, 8 * 65536, size - 1})
+    write_lines(store, *(f"SETBIT k {at} 1" for at in ones), "BITOP NOT inverse k")
+    for _ in range(20):
+        start, end = sorted(chance.choice(ones) - chance.randrange(2) for _ in range(2))
+        inside = [at for at in ones if start <= at <= end]
+        lines = ("BITCOUNT k", "BITPOS k 1", "BITPOS inverse 0")
+
+        found = [read_made(store, _words(f"{each} {start} {end} BIT"), NOW) for each in lines]
+
+        assert found == [len(inside), *[min(inside, default=-1)] * 2]
+
+
+@pytest.mark.parametrize("order", ["ASC", "DESC", "ALPHA", "ALPHA DESC", "BY no* ALPHA DESC"])
+def test_sort_with_a_small_limit_gives_the_start_of_the_whole(
+    large: KeyValueStore, order: str
+) -> None:
+    whole: Any = read_made(large, _words(f"SORT l {order}"), NOW)
+
+    assert read_made(large, _words(f"SORT l {order} LIMIT 2 5"), NOW) == whole[2:7]
+
+
+def test_lcs_does_not_step_through_a_long_gap() -> None:
+    """Each step took time in proportion to the length of the second string."""
+
+    class CountedRows(list[int]):
+        reads = 0
+
+        def __getitem__(self, index: Any) -> Any:
+            self.reads += 1
+            return super().__getitem__(index)
+
+    one, another = b"abc", b"a" + b"x" * 10_000 + b"cb"
+    rows = CountedRows(growth(one, another))
+
+    assert [*common_bytes(one, another, rows)] == [(2, 10_001), (0, 0)]
+    assert rows.reads < 20
+
+
+def test_mget_ends_at_the_key_that_exceeds_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(strings, "VALUE_BYTES_MAX", 250_000)
+    store = new_store()
+    write(store, b"SET", b"k", bytes(100_000))
+
+    with patch.object(Blocks, "pieces", autospec=True, side_effect=Blocks.pieces) as pieces:
+        assert isinstance(read_one(store, [b"MGET", *[b"k"] * 1000], NOW), TooLargeError)
+
+    assert pieces.call_count == 3
+
+
+@pytest.mark.parametrize("claim", ["", "CLAIM 999"])
+def test_delconsumer_leaves_no_row_of_its_entries(claim: str) -> None:
+    store = new_store()
+    write_lines(store, *(f"XADD s {n} f v" for n in range(1, 401)), "XGROUP CREATE s g 0")
+    write_lines(store, *(f"XREADGROUP GROUP g {c} COUNT 100 {claim} STREAMS s >" for c in "cdcd"))
+
+    assert write(store, *_words("XGROUP DELCONSUMER s g c")) == 200
+    assert read_one(store, _words("XPENDING s g"), NOW) == [
+        200,
+        b"101-0",
+        b"400-0",
+        [[b"d", b"200"]],
+    ]
+    assert write(store, *_words("XGROUP DELCONSUMER s g d")) == 200
+    assert {name[:1] for name in Stream(store.keys, b"s").groups.names()} == {b"g", b"n"}
