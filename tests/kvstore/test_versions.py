@@ -220,8 +220,9 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             )
 
 
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
 def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_versions(
-    tmp_path: Path,
+    tmp_path: Path, version: str
 ) -> None:
     """Whichever program leads, and whichever gets the requests."""
     increment = "EVAL", "return redis.call('INCR', KEYS[1])", "1", "n"
@@ -243,7 +244,7 @@ def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_version
                     assert found == wanted, node_id
 
     with Cluster(
-        *SHORT_TIMERS, server_script=older_program(tmp_path / "older", "0.5.0")
+        *SHORT_TIMERS, server_script=older_program(tmp_path / "older", version)
     ) as cluster:
         check(cluster)
         for node_id in cluster.node_ids:
@@ -333,6 +334,57 @@ def test_collections_are_refused_until_all_members_know_them(tmp_path: Path) -> 
             for line in COLLECTIONS:
                 assert not isinstance(client.ask(*line.split()), KVError), line
             assert client.ask("DBSIZE") == len(COLLECTIONS) + 2
+        cluster.in_step()
+
+
+# Each needs level 8. The last one is a read, which enters the log within a transaction.
+LEVEL_8 = (
+    *("SET k new IFNE other", "DELEX k IFNE new", "DELIFEQ k other", "XACKDEL x g IDS 1 1-1"),
+    *("XDELEX x IDS 1 1-1", "XREADGROUP GROUP g ann CLAIM 0 STREAMS x >", "DIGEST k"),
+)
+DRAWS = "for i = 1, 20 do redis.call('SADD', KEYS[1], redis.call('SPOP', KEYS[1])) end"
+
+
+def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Path) -> None:
+    """With a witness, which is upgraded last: its directory has a format of its own."""
+    older = older_program(tmp_path / "older", "0.6.0")
+    with Cluster(*SHORT_TIMERS, server_script=older, witness=True) as cluster:
+
+        def draw() -> None:
+            for node_id in ("node1", "node2"):
+                with cluster.resp(node_id) as client:
+                    assert client.ask("SADD", "s", *map(str, range(50))) is not None
+                    assert client.ask("EVAL", DRAWS, "1", "s") is None
+                    assert len(client.ask("SPOP", "s", "9")) == 9
+            cluster.in_step()
+
+        with cluster.resp("node1") as client:
+            assert client.ask("XGROUP", "CREATE", "x", "g", "0", "MKSTREAM") == OK
+        restart(cluster, "node2", SERVER_SCRIPT)
+        for leader in ("node1", "node2"):
+            if cluster.primary() != leader:
+                cluster.ask(cluster.primary(), f"FAILOVER TO {leader}")
+            cluster.primary([leader])
+            draw()
+            with cluster.resp("node2") as client:
+                refusals = [client.ask(*line.split()) for line in LEVEL_8]
+                client.ask("MULTI")
+                refusals += [client.ask(*line.split()) for line in LEVEL_8]
+                assert isinstance(client.ask("EXEC"), BadRequestError)
+                for line in LEVEL_8:
+                    script = "redis.call('SET', 'a', 1) return redis.call(unpack(ARGV))"
+                    refusals.append(client.ask("EVAL", script, "0", *line.split()))
+            assert [r for r in refusals if "not all members know" not in str(r)] == []
+
+        for node_id in ("node1", "node3"):
+            restart(cluster, node_id, SERVER_SCRIPT)
+        cluster.eventually(
+            lambda: {level(cluster, n) for n in ("node1", "node2")} == {PROGRAM.level},
+            "the members agree on this program's level",
+        )
+        draw()
+        with cluster.resp("node1") as client:
+            assert [line for line in LEVEL_8 if isinstance(client.ask(*line.split()), KVError)] == []
         cluster.in_step()
 
 

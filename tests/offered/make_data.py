@@ -56,6 +56,16 @@ XGROUP CREATE stream group 0
 XREADGROUP GROUP group ada COUNT 1 STREAMS stream >
 SETRANGE long 100000 end
 """
+# These are refused before db8d712.
+LEVEL_7: Final = f"""
+SELECT 17
+SET far away
+SELECT 0
+ACL SETUSER bob on >builder (%R~city +get)
+CONFIG SET maxmemory-policy volatile-ttl
+SET chunked {"chunk " * 200_000}
+"""
+SCRIPT: Final = b"return 'loaded'"
 # In Redis' protocol, as it has more than one line.
 LIBRARY: Final = b"#!lua name=lib\nredis.register_function('one', function() return 1 end)"
 LAST: Final = """
@@ -76,12 +86,14 @@ def main(program: str, commit: str) -> None:
 
         def manage(*arguments: str) -> None:
             command = [sys.executable, f"{program}/cluster_manager.py", f"--data-dir={data}"]
-            subprocess.run([*command, *arguments], env={**os.environ, "HOME": folder}, check=True)
+            environ = {**os.environ, "HOME": folder, "KV_DATABASES": "20"}
+            subprocess.run([*command, *arguments], env=environ, check=True)
 
         manage("--action=start", "--nodes=1", f"--base-port={PORT}")
         try:
-            session = tell(FIRST + NEWER + COLLECTIONS)
-            load(LIBRARY)
+            session = tell(FIRST + NEWER + COLLECTIONS + LEVEL_7)
+            send(b"FUNCTION", b"LOAD", LIBRARY)
+            send(b"SCRIPT", b"LOAD", SCRIPT)
             time.sleep(SAVE_S)
             tell(LAST, session)
             manage("--action=backup", f"--to={data / BACKUP}")
@@ -102,11 +114,10 @@ def tell(lines: str, session: int = 0) -> int:
     return session
 
 
-def load(library: bytes) -> None:
-    """Have the node load a library of functions, if it knows any."""
-    words = b"FUNCTION", b"LOAD", library
+def send(*argv: bytes) -> None:
+    """Send a command of three arguments in RESP. An older node may refuse it."""
     with socket.create_connection(("127.0.0.1", PORT)) as sock:
-        sock.sendall(b"*3\r\n" + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words))
+        sock.sendall(b"*3\r\n" + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in argv))
         sock.recv(1000)
 
 

@@ -109,6 +109,8 @@ def main(program: str, commit: str) -> None:
     for argv in growing(chance):
         now_ms += chance.randrange(50)
         apply(encode_batch(now_ms, [(PLAIN, [*argv])], PROGRAM.level))
+    draw = [(PLAIN, [b"SPOP", b"S"]), (PLAIN, [b"SADD", b"S", b"back"])]
+    apply(encode_batch(now_ms, [(PLAIN, encode_exec(draw * 9)), *draw * 9], PROGRAM.level))
     requests = random_writes()
     for _ in range(_ENTRIES):
         now_ms += chance.choice((0, 0, 0, 1, 20, 2000))

@@ -6,6 +6,7 @@ commits in their names: ``make_data.py`` made them, and shows what is in them.
 
 from __future__ import annotations
 
+import hashlib
 import importlib
 import inspect
 import json
@@ -33,14 +34,14 @@ from kvstore.manager.ports import free_ports
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
-from tests.offered.make_data import BACKUP, PORT
+from tests.offered.make_data import BACKUP, PORT, SCRIPT
 from tests.support.clocked_server import CLOCKED_SERVER, clock_file
 from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespConnection, ask
 from tests.support.pages import anchors
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be")
+COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be", "db8d712")
 
 
 class Offer(NamedTuple):
@@ -97,7 +98,8 @@ def can_be_called(what: str) -> bool:
     signature = inspect.signature(function)
     try:
         signature.bind(*this, *by_place, **{word.rstrip("="): None for word in by_name})
-        signature.bind(*this, *[word for word in by_place if word[-1] != "="])
+        required = {word: None for word in by_name if word[-1] != "="}
+        signature.bind(*this, *[word for word in by_place if word[-1] != "="], **required)
         if split == len(words) or words[split] == "*":
             signature.bind(*this, **names)
     except TypeError:
@@ -239,7 +241,7 @@ def test_users_and_databases_of_an_earlier_version_are_there(earlier: tuple[str,
 @pytest.mark.cluster
 def test_collections_of_an_earlier_version_are_there(earlier: tuple[str, Address]) -> None:
     commit, address = earlier
-    if commit != "de6a4be":
+    if commit in ("4b0cb43", "e7266ee"):
         pytest.skip("it had none")
     two = [b"2-1", [b"field", b"two"]]
     replies = {
@@ -256,6 +258,26 @@ def test_collections_of_an_earlier_version_are_there(earlier: tuple[str, Address
     }
     with RespConnection(address) as connection:
         assert {line: connection.ask(*line.split()) for line in replies} == replies
+
+
+@pytest.mark.cluster
+def test_settings_scripts_and_selectors_of_an_earlier_version_are_there(
+    earlier: tuple[str, Address],
+) -> None:
+    commit, address = earlier
+    if commit in ("4b0cb43", "e7266ee", "de6a4be"):
+        pytest.skip("it had none")
+    replies = {
+        "STRLEN chunked": 1_200_000,
+        "CONFIG GET maxmemory-policy": [b"maxmemory-policy", b"volatile-ttl"],
+        f"EVALSHA {hashlib.sha1(SCRIPT).hexdigest()} 0": b"loaded",
+        "ACL DRYRUN bob GET city": "OK",
+        "SELECT 17": "OK",
+        "GET far": b"away",
+    }
+    with RespConnection(address) as connection:
+        assert {line: connection.ask(*line.split()) for line in replies} == replies
+        assert connection.ask("ACL", "DRYRUN", "bob", "GET", "umlaut") != "OK"
 
 
 @pytest.mark.cluster

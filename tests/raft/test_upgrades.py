@@ -10,8 +10,9 @@ from typing import Final
 
 import pytest
 
+from raft.version import PROTOCOL
 from tests.raft.support.ports import free_ports
-from tests.raft.support.released import older_tree
+from tests.raft.support.released import RELEASED, older_tree
 from tests.raft.support.root import ROOT
 from tests.raft.support.waits import eventually
 
@@ -103,12 +104,13 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         nodes.kill(number)
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
 def test_cluster_of_a_released_version_is_upgraded_while_it_serves(
     nodes: Nodes, tmp_path: Path, version: str
 ) -> None:
     """Each version follows the other, and reads its states. Then every node takes calls."""
     old = older_tree(tmp_path / "old", version)
+    is_older_protocol = RELEASED[version].level < PROTOCOL
     for number in range(3):
         nodes.start(number, old)
         eventually(lambda: nodes.add(number) == "None", "it is let in")  # noqa: B023
@@ -125,7 +127,8 @@ def test_cluster_of_a_released_version_is_upgraded_while_it_serves(
         nodes.start(number, ROOT)
         nodes.propose(leader, 1)
         if number == 1:
-            assert nodes.ask(1, "replica.propose(b'x')").startswith("NotLeaderError")
+            is_refused = nodes.ask(1, "replica.propose(b'x')").startswith("NotLeaderError")
+            assert is_refused == is_older_protocol
             # A node may go back as long as another one is not upgraded.
             nodes.ask(1, "replica.close()")
             nodes.kill(1)
@@ -138,4 +141,4 @@ def test_cluster_of_a_released_version_is_upgraded_while_it_serves(
         eventually(lambda: nodes.ask(number, "replica._machine.protocol") == "7", "all agree")  # noqa: B023
         nodes.propose(number, LONG_BYTES)
     nodes.start(3, old)
-    assert "is too old" in nodes.add(3)
+    assert ("is too old" in nodes.add(3)) == is_older_protocol

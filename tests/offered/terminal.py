@@ -1,0 +1,115 @@
+"""A shell in a checkout of today's code, on a network of its own, where examples run as printed.
+
+The network namespace has the manual's addresses, 10.0.0.1 to 10.0.0.9, and all default ports free.
+Nothing leaves it. It has its own /dev/shm, and absolute paths such as /etc/kv-store lead into the
+working directory instead.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import psutil
+import pytest
+
+from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.program import PACKAGES, ROOT
+
+TOOLS: Final = ("unshare", "nsenter", "ip", "nc", "curl", "openssl", "redis-cli", "redis-server")
+_SETUP: Final = (
+    "mount -t tmpfs tmpfs /dev/shm && ip link set lo up && "
+    "for n in 1 2 3 4 5 6 7 8 9; do ip address add 10.0.0.$n/32 dev lo; done"
+)
+_SYSTEM_PATH: Final = re.compile(r"(?<![\w.])/(?=(etc|var/lib|mnt)/kv-store|srv/|run/kv)")
+
+
+class Terminal:
+    def __init__(self, directory: Path) -> None:
+        """Skips the test if this user can't make a network namespace, or a tool is missing."""
+        if missing := [name for name in TOOLS if not shutil.which(name)]:
+            pytest.skip(f"not installed: {', '.join(missing)}")
+        self._holder = subprocess.Popen(
+            ["unshare", "--net", "--mount", "sh", "-c", f"{_SETUP} && echo ready && exec cat"],
+            cwd=directory,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        assert self._holder.stdout is not None
+        if self._holder.stdout.readline() != "ready\n":
+            self._holder.communicate()
+            pytest.skip("a test may not make a network namespace here")
+        self._namespace = f"/proc/{self._holder.pid}/ns/net"
+        self._started: list[subprocess.Popen[bytes]] = []
+        self.directory = directory
+        for path in (*ROOT.glob("*.py"), *(ROOT / name for name in PACKAGES)):
+            (directory / path.name).symlink_to(path)
+        programs = directory / ".venv" / "bin"
+        programs.mkdir(parents=True)
+        (programs / "activate").touch()
+        (programs / "python").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
+        (programs / "python").chmod(0o755)
+        self.environ = {"HOME": str(directory), "PATH": f"{programs}:{os.environ['PATH']}"}
+
+    def local(self, text: str) -> str:
+        """The text with system paths moved into the working directory."""
+        return _SYSTEM_PATH.sub(f"{self.directory}/", text)
+
+    def start(self, command: str) -> tuple[subprocess.Popen[bytes], Path]:
+        """Run a command in the background; returns its process, and the file with its output."""
+        output = self.directory / f"output-{len(self._started)}"
+        shell = "bash", "-euo", "pipefail", "-c", self.local(command)
+        with output.open("wb") as file:
+            process = subprocess.Popen(
+                ["nsenter", f"--target={self._holder.pid}", "--net", "--mount", "--wd", *shell],
+                env=self.environ,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+            )
+        self._started.append(process)
+        return process, output
+
+    def run(self, command: str) -> str:
+        """The output of a command, which has to succeed."""
+        process, output = self.start(command)
+        assert process.wait(2 * PATIENCE_S) == 0, f"{command}\n{output.read_text()}"
+        return output.read_text()
+
+    def python(self, program: str) -> str:
+        return self.run(f"python - <<'END_OF_PROGRAM'\n{program}\nEND_OF_PROGRAM")
+
+    def kill(self, containing: str = "") -> None:
+        """Kill the processes of this network whose command lines contain the text."""
+        own, found = os.readlink(self._namespace), []
+        for process in psutil.process_iter():
+            with suppress(OSError, psutil.Error):
+                is_ours = os.readlink(f"/proc/{process.pid}/ns/net") == own
+                is_meant = process.pid != self._holder.pid and containing in " ".join(process.cmdline())
+                if is_ours and is_meant:
+                    process.kill()
+                    found.append(process)
+        for process in found:
+            eventually(partial(_has_ended, process), "it has ended")
+
+    def close(self) -> None:
+        self.kill()
+        for process in self._started:
+            process.wait()
+        self._holder.communicate()
+
+
+def _has_ended(process: psutil.Process) -> bool:
+    """Whether all its threads have exited, so that its ports and files are free."""
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
+    except psutil.NoSuchProcess:
+        return True

@@ -1,0 +1,547 @@
+"""The examples in the README and the manual of every release run against today's code.
+
+``GROUPS`` assigns each code block to the test that runs it, and ``NOT_RUN`` has the others with their
+reasons. All machines of an example share one network namespace (``terminal.py``), so
+``--host 0.0.0.0`` becomes the machine's own address.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from kvstore.settings.parsing import parse_settings
+from tests.offered.examples import all_examples, matches, on_page
+from tests.offered.terminal import Terminal
+from tests.raft.support.released import RELEASED
+from tests.support.cluster import eventually
+
+pytestmark = [pytest.mark.proof]
+
+# The first pattern that matches decides: see ``matches``.
+NOT_RUN: Final = {
+    r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
+    r"-m pytest|\npip install \.\n": "tests/test_readme.py and tests/test_packaging.py install",
+    r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
+    r"^\S+ javascript": "needs npm; tests/libraries has ioredis",
+    r"prometheus-redis-exporter": "another program; tests/kvstore/test_info.py has its fields",
+    r"^\S+ \n( *\+-| machine |data/cluster|identity\.json)": "a picture, or a list of files",
+    r"^\S+ \n(Starting KV|write  5|\d+ keys copied|node2 lacks|slow writes|\{\"key)": "output",
+}
+GROUPS: Final = {
+    "walk": r"^(README|docs/QUICKSTART)",
+    "raft": r"^raft/README",
+    "toml": r"^\S+ toml",
+    "doctest": r"\n>>> ",
+    "transcript": r"^\S+ \n(\$ |SESSION OPEN|CONFIG SET|ACL SETUSER)",
+    "watch": r"kv\.watch\(",
+    "django": r"INSTALLED_APPS|django[._]",
+    "tls": r"--action certs|--tls-cert|ssl_ca_certs",
+    "program": r"^\S+ python",
+    "past": r"restore --at",
+    "redis": r"redis://10\.0\.0\.9|replicaof|REPLICAOF|ACL LIST",
+    "socket": r"--unix-socket",
+    "restore": r"--restore-from",
+    "disk": r"--data-dir /mnt",
+    "witness": r"--witness|--bootstrap-expect 2",
+    "loopback": r"--host 127\.0\.0\.",
+    "machines": r"kv_store_server\.py --host 0\.0\.0\.0 --bootstrap-expect 3",
+    "operator": r"--endpoints|--from-node|--learner --join|STATUS \| grep",
+    "manager": r"cluster_manager\.py",
+}
+START: Final = "python cluster_manager.py --action start"
+STATUS: Final = "python cluster_manager.py --action status --wait"
+HOSTS: Final = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
+SECRETS: Final = (
+    "mkdir -p /etc/kv-store && umask 077 && openssl rand -hex 32 > /etc/kv-store/cluster-secret && "
+    "openssl rand -hex 16 | tee password > /etc/kv-store/password"
+)
+
+
+def group(name: str) -> list[str]:
+    """The distinct examples of a group, oldest first."""
+    patterns = {**{pattern: "" for pattern in NOT_RUN}, **{p: n for n, p in GROUPS.items()}}
+    found = [
+        each.text
+        for each in all_examples()
+        if next((n for p, n in patterns.items() if matches(p, each)), None) == name
+    ]
+    assert found, name
+    return list(dict.fromkeys(found))
+
+
+def test_every_example_is_run_or_has_a_reason_why_not() -> None:
+    patterns = *NOT_RUN, *GROUPS.values()
+
+    assert [e for e in all_examples() if not any(matches(p, e) for p in patterns)] == []
+
+
+@pytest.fixture
+def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
+    opened = Terminal(tmp_path_factory.mktemp("t"))  # short, for the path of a socket file
+    yield opened
+    opened.close()
+
+
+def start_on(terminal: Terminal, host: str, command: str) -> None:
+    """Start a server's command as on the machine with this address."""
+    own = command.replace("--host 0.0.0.0", f"--host {host}").replace("python ", "exec python ../")
+    terminal.start(f"mkdir -p {host} && cd {host} && {own}")
+
+
+def start_machines(terminal: Terminal, command: str = "") -> None:
+    join = ",".join(f"{host}:6379" for host in HOSTS)
+    usual = f"python kv_store_server.py --host 0.0.0.0 --bootstrap-expect 3 --join {join}"
+    for host in HOSTS:
+        start_on(terminal, host, command or usual)
+    terminal.run(f"{STATUS} --endpoints {join}")
+
+
+def wipe(terminal: Terminal) -> None:
+    terminal.kill()
+    terminal.run("rm -rf 10.0.0.? data")
+
+
+# ---- README and QUICKSTART, from top to bottom ---------------------------------------------------
+
+# What the pages say that a command prints.
+PRINTS: Final = {
+    r"action start$": r"Cluster started successfully!|already",
+    r"GET city\\nQUIT\\n' \| nc 127.0.0.1 6379": r'"value": (\{"name": "Berlin"\}|"Berlin")',
+    r"nc 127.0.0.1 6380": r'"code": "NOT_PRIMARY"',
+    r"redis-cli .* GET city": r"Berlin",
+    r"GET greeting": r"\nhello\n",
+    r"GET counter": r"(?m)^[1-9]\d*$",
+    r'kv.get\("user:1"\)': r"\{'name': 'Ada'\} 1\n",
+    r'r.get\("greeting"\)': r"hello (59|60)\n",
+    r"--demo failover": r"kill -9 of node\d, the primary",
+}
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("version", RELEASED)
+def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: str) -> None:
+    functions, versions, counted = "", {}, None
+    for page in ("README.md", "docs/QUICKSTART.md"):
+        terminal.run(f"{START} && python cluster_manager.py --action failover --to node1 || true")
+        for example in on_page(version, page):
+            text = example.text.rpartition("-r requirements.txt && ")[2]
+            if any(matches(pattern, example) for pattern in NOT_RUN) or "interactive" in text:
+                continue
+            if text.startswith("kv> "):
+                check_prompt(terminal, text, versions)
+            elif "while True" in text:  # in a second terminal
+                _, counted = terminal.start(text)
+                eventually(counted.read_text, "the counter runs")
+            else:
+                if "data/node?/lock" in text:
+                    last = stop_counter(terminal, counted)
+                functions += "".join(re.findall(r"(?m)^primary\(\).*\n", text))
+                said = run_step(terminal, example.language, functions, text)
+                if "GET counter" in text:  # one more may have been in flight
+                    assert re.search(rf"(?m)^({last}|{last + 1})$", said), said
+
+
+def run_step(terminal: Terminal, language: str, functions: str, text: str) -> str:
+    script = functions + text.replace("sleep 10", "sleep 1")  # a person needs longer to see it
+    said = terminal.python(text) if language == "python" else terminal.run(script)
+    for command, printed in PRINTS.items():
+        assert not re.search(command, text) or re.search(printed, said), f"{text}\n{said}"
+    if text.splitlines()[-1].startswith("kill -9"):  # a person types the next command a second later
+        terminal.run("redis-cli -p 6380 DBSIZE || redis-cli -p 6381 DBSIZE")
+    return said
+
+
+def stop_counter(terminal: Terminal, counted: Path | None) -> int:
+    """Its last number. It has counted through all failures, without a gap or an error."""
+    assert counted is not None
+    terminal.kill(containing="python -")
+    numbers = [line.split()[0] for line in counted.read_text().splitlines()]
+    assert numbers == [str(number) for number in range(1, len(numbers) + 1)]
+    return len(numbers)
+
+
+def check_prompt(terminal: Terminal, transcript: str, versions: dict[str, str]) -> None:
+    """``versions`` maps the versions of keys that the page shows to the real ones."""
+
+    def real(text: str) -> str:
+        return re.sub(r"\b\d+\b", lambda number: versions.get(number[0], number[0]), text)
+
+    for step in transcript.split("kv> ")[1:]:
+        line, _, shown = step.partition("\n")
+        typed = shlex.quote(real(line))
+        said = terminal.run(f"echo {typed} | python example_client.py --demo interactive || true")
+        if re.match(r"GETS|CAS .*Lovelace", line):
+            versions[shown.split()[-1]] = re.findall(r"\d{16}", said)[-1]
+        assert real(shown) in said, f"{line}\n{said}"
+
+
+# ---- Programs ------------------------------------------------------------------------------------
+
+# What a page had imported or assigned above an example.
+CONTEXT: Final = """
+import redis, redis.cache
+from kvstore import KVStoreClient
+r, kv = redis.Redis("10.0.0.1"), KVStoreClient("10.0.0.1:6379")
+"""
+USES_CLIENTS: Final = """
+for name in {"client", "by_sentinel", "by_cluster", "r"} & {*globals()}:
+    assert globals()[name].set("k", name) and globals()[name].get("k") == name.encode()
+assert globals().get("fence", 1) > 0
+"""
+
+
+@pytest.mark.cluster
+def test_python_examples_run(terminal: Terminal) -> None:
+    start_machines(terminal)
+    terminal.run(START)
+    for program in group("program"):
+        said = terminal.python(CONTEXT + program + USES_CLIENTS)
+        assert "print(" not in program or re.fullmatch(r"I have the lock.* \d+\n", said)
+    stored = "import sqlite3; print(*sqlite3.connect('reports.db').execute('SELECT text FROM report'))"
+    assert terminal.python(stored) == "('all is well',)\n"
+
+    for program in group("watch"):
+        terminal.run("redis-cli -h 10.0.0.1 SET config:a 1")
+        _, said = terminal.start(
+            "python -u - <<'END'\n"
+            + CONTEXT
+            + program.replace("= change.value", "= change.value; print(config)")
+            + "END"
+        )
+        eventually(lambda said=said: said.read_text() == "{'config:a': 1}\n", "it has the key")
+
+
+@pytest.mark.cluster
+def test_python_sessions_print_what_they_showed(terminal: Terminal) -> None:
+    terminal.run(START)
+    for version in RELEASED:
+        examples = on_page(version, "docs/PYTHON_CLIENT.md")
+        session = "\n".join(each.text for each in examples if each.text in group("doctest"))
+        (terminal.directory / "session.txt").write_text(session)
+        terminal.run("redis-cli FLUSHALL && python -m doctest session.txt")
+
+
+@pytest.mark.cluster
+def test_django_settings_give_a_cache_and_tasks(terminal: Terminal) -> None:
+    pytest.importorskip("django_redis")
+    start_machines(terminal)
+    *_, task = (text for text in group("django") if "@task" in text)
+    if not any(map(pytest.importorskip("django").__version__.startswith, "6789")):
+        task = task.replace("from django.tasks", "from django_tasks")  # as its comment says
+    settings = "".join(text for text in group("django") if "@task" not in text)
+    (terminal.directory / "site_settings.py").write_text(settings.replace("..., ", ""))
+    (terminal.directory / "site_tasks.py").write_text(task)
+    terminal.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
+
+    said = terminal.python(
+        "import django; django.setup()\n"
+        "import site_tasks; from django.core.cache import cache\n"
+        "cache.set('k', 'cached'); print(site_tasks.result.status, cache.get('k'))"
+    )
+
+    assert said == "READY cached\n"
+
+
+@pytest.mark.cluster
+def test_transcripts_get_the_replies_that_they_showed(terminal: Terminal) -> None:
+    terminal.run(f"{START} --nodes 1 -- --http-port 8379")
+    for text in group("transcript"):
+        terminal.run("redis-cli FLUSHALL")
+        if "FOLLOW" in text:
+            check_change_feed(terminal, text)
+        elif text.startswith("$ "):
+            command, shown = text[2:].split("\n", 1)
+            said = terminal.run(command.replace("curl", "curl -s"))
+            assert without_versions(said).strip() == without_versions(shown).strip()
+        else:
+            check_commands(terminal, text)
+
+
+def without_versions(text: str) -> str:
+    return re.sub(r"\d{16}", "N", text)
+
+
+def check_commands(terminal: Terminal, text: str) -> None:
+    """Lines of the form ``COMMAND -> REPLY``, or commands that answer OK."""
+    session = {}
+    for line in text.splitlines():
+        command, _, shown = line.partition("->")
+        reply, *_ = shown.split() or ["OK"]
+        argv = [session.get(each, each) for each in command.split()]
+        said = terminal.run(shlex.join(["redis-cli", *argv])).strip()
+        if argv == ["SESSION", "OPEN"]:
+            session[reply] = said
+        assert said == session.get(reply, reply) or said == reply, line
+
+
+def check_change_feed(terminal: Terminal, text: str) -> None:
+    command, *shown = text[2:].splitlines()
+    terminal.run("redis-cli SET config:b 1")
+    _, output = terminal.start(command)
+    eventually(output.read_text, "the feed has begun")
+    terminal.run("""redis-cli SET config:a '{"on": true}' && redis-cli DEL config:b""")
+
+    eventually(
+        lambda: {*map(without_versions, shown)} <= {*without_versions(output.read_text()).split("\n")},
+        "both changes have come",
+        explain=output.read_text,
+    )
+
+
+def test_settings_files_are_understood(tmp_path: Path) -> None:
+    for text in group("toml"):
+        (tmp_path / "kv.toml").write_text(text)
+        flags = f"--config={tmp_path}/kv.toml", "--host=10.0.0.9", "--advertise-host=10.0.0.9"
+
+        assert [host for host, _ in parse_settings(flags, {}).join] == [*HOSTS]
+
+
+# ---- The manager's nodes -------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_commands_for_the_managers_nodes_succeed(terminal: Terminal) -> None:
+    """Each on a cluster with a key, which must still be there afterwards."""
+    for text in group("manager"):
+        if not text.startswith(START):
+            terminal.run(f"{START} && redis-cli SET k v")
+        if "--action replace" in text:
+            terminal.run("kill -9 $(cat data/node2/lock) && rm -r data/node2")
+        said = terminal.run(text)
+        if "password" in text:
+            assert said.endswith("\n1\n")
+        elif text.startswith(START):
+            terminal.run(STATUS)
+        else:
+            assert terminal.run(f"redis-cli -p {7000 if 'elsewhere' in text else 6379} GET k") == "v\n"
+        wipe(terminal)
+        terminal.run("rm -rf elsewhere monday.kv /dev/shm/kv-store-*")
+
+
+@pytest.mark.cluster
+def test_point_in_time_recovery_brings_the_old_value_back(terminal: Terminal) -> None:
+    start = f"{START} --nodes 1 -- --host 10.0.0.1 --backup-every 1s --backup-to /srv/backups"
+    for text in group("past"):
+        terminal.run(f"mkdir -p /srv/backups && {start} --backup-keep 999 --backup-log 10m")
+        terminal.run("redis-cli -h 10.0.0.1 SET user:1 old")
+        backups = terminal.directory / "srv/backups"
+        eventually(lambda backups=backups: any(backups.glob("*.backup")), "there is a backup")
+        at_s = await_next_second()
+        await_next_second()
+        terminal.run("redis-cli -h 10.0.0.1 SET user:1 new")
+        await_next_second()
+
+        terminal.run(
+            text.replace("10:32", time.strftime("%H:%M:%S", time.localtime(at_s))).replace(
+                "/var/lib/kv-store", "data/node1"
+            )
+        )
+
+        if file := re.search(r"--to (\S+)", text):
+            assert "1 key" in terminal.run(f"python cluster_manager.py --action verify {file[1]}")
+        else:
+            assert terminal.run("redis-cli -h 10.0.0.1 GET user:1") == "old\n"
+        wipe(terminal)
+        terminal.run("rm -r /srv/backups")
+
+
+def await_next_second() -> int:
+    second = int(time.time()) + 1
+    eventually(lambda: time.time() >= second, "the clock moves")
+    return second
+
+
+@pytest.mark.cluster
+def test_data_comes_from_redis_and_goes_there(terminal: Terminal) -> None:
+    for text in group("redis"):
+        is_remote = "10.0.0.9" in text
+        port = 6379 if "import" in text or "ACL LIST" in text else 7001 if "7001" in text else 7000
+        theirs = f"redis-cli -h {'10.0.0.9' if is_remote else '127.0.0.1'} -p {port}"
+        if "--replicaof" in text:
+            start_machines(terminal)
+            terminal.run("redis-cli -h 10.0.0.1 SET k ours")
+            terminal.start(f"exec {text.strip()} --bind 127.0.0.1 10.0.0.2 --bind-source-addr 10.0.0.2")
+        else:
+            bind = "10.0.0.9" if is_remote else "127.0.0.1"
+            terminal.start(f"exec redis-server --bind {bind} --port {port} --protected-mode no")
+            terminal.run(f"{START} && until {theirs} PING; do sleep 0.1; done")
+            if port == 6379:
+                terminal.run(f"{theirs} SET k theirs && {theirs} ACL SETUSER ann on '>pw' '~k' +get")
+            else:
+                terminal.run("redis-cli SET k ours")
+            # The page says to repeat these lines until the replica is online, and has caught up.
+            repeat = r"until \1 | grep state=online; do sleep 0.1; done"
+            terminal.run(re.sub(r"(?m)^(.*grep replica) +# repeat.*", repeat, text))
+        if "ACL LIST" in text:
+            assert terminal.run("redis-cli ACL DRYRUN ann GET k") == "OK\n"
+        elif "import" in text:
+            assert terminal.run("redis-cli GET k") == "theirs\n"
+        else:
+            terminal.run(f'until [ "$({theirs} GET k)" = ours ]; do sleep 0.1; done')
+        wipe(terminal)
+        terminal.run("rm -f dump.rdb")
+
+
+# ---- Servers that are started by hand ------------------------------------------------------------
+
+
+@pytest.mark.cluster
+def test_commands_for_several_machines_create_a_cluster(terminal: Terminal) -> None:
+    terminal.run(SECRETS)
+    for text in group("loopback"):
+        terminal.run(re.sub(r"(?m)^(python .*)", r"\1 &", text))
+        port = 7501 if "7501" in text else 6379
+        terminal.run(f"{STATUS} --endpoints " + ",".join(f"127.0.0.{n}:{port}" for n in (2, 3, 4)))
+        wipe(terminal)
+    for text in group("machines"):
+        terminal.environ["KV_PASSWORD_FILE"] = terminal.local("/etc/kv-store/password")
+        start_machines(terminal, text)
+        wipe(terminal)
+
+    full, witness = group("witness")
+    for host, text in zip(HOSTS, (full, full, witness), strict=True):
+        start_on(terminal, host, text)
+    status = terminal.run(f"{STATUS} --json --endpoints 10.0.0.1:6379,10.0.0.3:6379")
+    status = json.loads(status[status.index("{") :])
+    assert status["failures_tolerated"] == 1
+    assert [each["witness"] for each in status["members"]].count(True) == 1
+
+
+@pytest.mark.cluster
+def test_commands_for_tls_create_a_cluster_that_the_clients_reach(terminal: Terminal) -> None:
+    pytest.importorskip("cryptography")
+    examples = group("tls")
+    (certs,) = (text for text in examples if "--action certs" in text)
+    (server,) = (text for text in examples if "--tls-cert" in text)
+    # Each machine's /etc/kv-store is a directory named after it.
+    copy = 'ssh() { mkdir -p "/etc/kv-store/${1#*@}"; }; scp() { cp "${@:1:$#-1}" /etc/kv-store/$host; }'
+    terminal.run(f"{copy}\n{certs}")
+    for host in HOSTS:
+        start_on(terminal, host, server.replace("/etc/kv-store", f"/etc/kv-store/{host}"))
+    terminal.environ |= {"KV_PASSWORD_FILE": "password", "KV_TLS_CA": "certs/ca.pem"}
+    terminal.run(f"{STATUS} --endpoints {','.join(f'{host}:6379' for host in HOSTS)}")
+
+    for program in examples:
+        if program not in (certs, server):
+            terminal.python(program + USES_CLIENTS)
+
+
+@pytest.mark.cluster
+def test_commands_for_operators_succeed(terminal: Terminal) -> None:
+    terminal.run(SECRETS)
+    password = terminal.local("/etc/kv-store/password")
+    terminal.environ |= {"KV_PASSWORD_FILE": password, "REDISCLI_AUTH": Path(password).read_text().strip()}
+    *_, server = group("machines")
+    start_machines(terminal, server)
+    (learner,) = (text for text in group("operator") if "--learner" in text)
+    start_on(terminal, "10.0.0.9", learner)
+    terminal.run('until [ "$(redis-cli SET k v)" = OK ]; do sleep 0.1; done')
+    start_on(terminal, "10.0.0.4", server.replace("10.0.0.3:6379", "10.0.0.3:6379,10.0.0.4:6379"))
+
+    for text in group("operator"):
+        if "--action remove" not in text and text != learner:
+            said = terminal.run(f"rm -f *.kv; {text}")
+            assert "a node is missing" not in said
+            assert "cluster_id" not in text or len({*said.splitlines()}) == 1
+    for text in group("operator"):
+        if "--action remove" in text:
+            terminal.run(text)
+            terminal.kill(containing="--host 10.0.0.2")
+            terminal.run("rm -r 10.0.0.2")
+            start_on(terminal, "10.0.0.2", server)
+            terminal.run(f"{STATUS} --endpoints 10.0.0.2:6379")
+
+
+@pytest.mark.cluster
+def test_recovery_from_one_disk_and_a_restore_on_three_machines(terminal: Terminal) -> None:
+    start_machines(terminal)
+    terminal.run("redis-cli -h 10.0.0.1 SET k v && redis-cli -h 10.0.0.3 GET k")
+    terminal.kill()
+    terminal.run("mkdir mnt && mv 10.0.0.3/data/10.0.0.3-6379 /mnt/kv-store")
+    wipe(terminal)
+    (recovery,) = group("disk")
+    server, backup = recovery.splitlines()
+    terminal.start(f"exec {server}")
+    terminal.run(f"until redis-cli PING; do sleep 0.1; done; {backup}")
+    terminal.kill()
+
+    (restore,) = group("restore")
+    terminal.run("mkdir 10.0.0.1 && mv rescued.kv 10.0.0.1/monday.kv")
+    for host in HOSTS:
+        start_on(terminal, host, restore if host == HOSTS[0] else restore.split("\\")[0])
+    terminal.run(f"{STATUS} --endpoints 10.0.0.2:6379,10.0.0.3:6379")
+
+    assert terminal.run("redis-cli -h 10.0.0.2 GET k") == "v\n"
+
+
+@pytest.mark.cluster
+def test_socket_file_answers(terminal: Terminal) -> None:
+    (text,) = group("socket")
+    _, server, client = text.splitlines()  # the first line makes a directory for two users
+    terminal.start(f"mkdir -p /run/kv && exec {server}")
+
+    terminal.run(f'until [ "$({client})" = PONG ]; do sleep 0.1; done')
+
+
+# ---- raft/README.md ------------------------------------------------------------------------------
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+def test_counter_of_the_library_counts_on_after_a_kill(terminal: Terminal, version: str) -> None:
+    """Before 0.6.0 only the leader counts. That takes the line of the changelog's upgrade note."""
+    examples = [each.text for each in on_page(version, "raft/README.md")]
+    program = next(text for text in examples if "class Counter" in text)
+    only_the_leader = "with raft.Replica" not in program
+    if only_the_leader:
+        program = program.replace("bool(others))", "bool(others), forward=False)")
+    (terminal.directory / "counter.py").write_text(program)
+    commands = next(text for text in examples if "counter.py 7002" in text).splitlines()
+    outputs = {line.split()[2]: terminal.start(f"exec {line}")[1] for line in commands}
+
+    def counts(port: str) -> list[int]:
+        return [*map(int, re.findall(r"3 voters: (\d+)", outputs[port].read_text()))]
+
+    eventually(lambda: len(counts("7001")) > 3, "the founder counts")
+    if only_the_leader:
+        eventually(lambda: re.search(r"has [1-9]", outputs["7002"].read_text()), "7002 follows")
+        assert counts("7002") == counts("7003") == []
+    terminal.kill(containing="counter.py 7001")
+    last = max(counts("7001"))
+
+    eventually(lambda: max([0, *counts("7002"), *counts("7003")]) > last + 3, "another counts on")
+    numbers = [number for port in outputs for number in counts(port)]
+    assert len(numbers) == len({*numbers})
+
+
+@pytest.mark.cluster
+def test_other_examples_of_the_library_run(terminal: Terminal) -> None:
+    examples = group("raft")
+    counter, once, tls, certificates, test = (
+        [text for text in examples if part in text][-1]
+        for part in ("class Counter", "def apply(self, command: bytes) -> int:\n", "TlsFiles", "openssl", "def test_")
+    )
+    others = {*examples} - {once, tls, certificates, test}
+    assert all("class Counter" in text or "counter.py" in text for text in others)
+    terminal.environ["RAFT_SECRET"] = "ours"
+    terminal.run(certificates)
+
+    said = terminal.python(
+        counter.partition("port, *others")[0]
+        + f"import json\n{once}\n{test}\n"
+        + "test_count_survives_a_partition_and_a_crash()\n"
+        + "state = type('Once', (Counter,), {'apply': apply, 'last': {}})()\n"
+        + tls.replace("tls=tls)", "tls=tls, found=True)")
+        + "replica.wait_for_leader(60)\n"
+        + """print([replica.propose(b'["a", 1, 5]') for _ in range(2)])"""
+    )
+
+    assert said.endswith("[5, 5]\n")

@@ -1,0 +1,47 @@
+"""A write that a member of an earlier release does not know is not written to its log."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_level
+from kvstore.protocol.command import Command
+from kvstore.version import PROGRAM
+from tests.support.usages import requests
+
+
+def known_at(level: int) -> dict[str, set[str]]:
+    """The write commands of a released level, each with its options."""
+    lines = Path(__file__).with_name(f"level_{level}.txt").read_text().splitlines()
+    return {line.split()[0]: options_in(line) for line in lines if line and line[0] != "#"}
+
+
+def options_in(usage: str) -> set[str]:
+    return {*re.findall(r"\b[A-Z]+\b", usage)}
+
+
+def level_of(command: Command, option: str) -> int:
+    """The lowest level at which a request with this name or option is proposed."""
+    if command in INTERNAL_TABLE:
+        return command.level
+    with_option = [argv for argv in requests(command.usage) if option in argv]
+    return min(required_level([*map(str.encode, argv)]) for argv in with_option)
+
+
+@pytest.mark.parametrize("level", [6, 7])
+def test_write_that_a_released_level_does_not_know_needs_a_higher_level(level: int) -> None:
+    known = known_at(level)
+    writes = [each for each in (*COMMANDS.values(), *INTERNAL_TABLE) if "write" in each.flags]
+    unknown = [
+        (each, option)
+        for each in writes
+        for option in (options_in(each.usage) - known[each.name] if each.name in known else [each.name])
+    ]
+
+    assert len(writes) > 100
+    assert unknown
+    too_low = [(each.name, option) for each, option in unknown if level_of(each, option) <= level]
+    assert not too_low, f"new writes and their new options need level={PROGRAM.level}"
