@@ -344,6 +344,15 @@ class Driver:
                 return None
             return self._position_locked(max(index, self.core.log.first_index - 1))
 
+    def live_match_indexes(self) -> list[int]:
+        with self.lock:
+            leadership = self.core.leadership
+            return [
+                progress.match_index
+                for member_id, progress in leadership.progress.items()
+                if member_id in leadership.answering and self.links.is_alive(member_id, but_for="")
+            ]
+
     def drop_log(self, index: int) -> None:
         with self.lock:
             may_drop = self.core.may_drop_log

@@ -52,10 +52,13 @@ RETRY_S: Final = 5.0
 # After this much silence a transfer is given up. The leader frees its copy of the state and the log
 # behind it, the follower what it has received.
 SILENCE_S: Final = 120.0
-# For a follower that gets a snapshot, and for a while after, the log keeps what comes next, up to
-# this many times its usual size. Otherwise the follower would soon need another snapshot.
+# The log keeps what a live follower needs next, also while that gets a snapshot. Otherwise it would soon
+# need another one. For this the log may grow to this many times its usual size or, on a disk with room,
+# this many times the last snapshot or PINNED_BYTES_MIN: two large commands fill a short log, and a
+# large snapshot takes long to send.
 PINNED_FACTOR: Final = 4
-PINNED_AFTER_S: Final = 10.0
+PINNED_BYTES_MIN: Final = 64 * 1024 * 1024
+PINNED_AFTER_S: Final = 10.0  # for a follower that has just installed a snapshot
 # Each is a copy of the state on this node's disk.
 TRANSFERS_MAX: Final = 2
 # More entries are not kept for slow followers, however small they are: to apply this many takes
@@ -81,6 +84,9 @@ class Host(Protocol):
 
     def position_for(self, member_id: MemberId, index: int) -> Snapshot | None:
         """What this follower gets instead of the state at ``index``, if it is the witness."""
+
+    def live_match_indexes(self) -> list[int]:
+        """The match index of each follower that is connected and answers; none unless this node leads."""
 
     def drop_log(self, index: int) -> None:
         """Let go of the entries before ``index``, on disk and in the core."""
@@ -157,6 +163,7 @@ class StateKeeper:
         self._over: list[_Outgoing] = []  # whose files are to be closed
         # The followers that have installed a state: its index, and when they did.
         self._installed: dict[MemberId, tuple[int, float]] = {}
+        self._snapshot_bytes = 0  # the size of the last snapshot that was sent
         self._behind_s: dict[MemberId, float] = {}  # when it was last seen that they can't keep up
         self._incoming: _Incoming | None = None
         self._stopping = False
@@ -169,6 +176,7 @@ class StateKeeper:
         self._saved_s = time.monotonic()
         self._saved_log_bytes = 0  # the size of the log after the last save
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
+        self._is_log_pinned = False  # entries that the last save covers are kept for a follower
         self.trouble = ""  # why the state can't be saved, for a person; "" if it can
 
     # ---- Any thread, any lock held -------------------------------------------------------------
@@ -368,6 +376,8 @@ class StateKeeper:
             self._install_received()
             if self._is_save_due():
                 self.save()
+            elif self._is_log_pinned:
+                self._drop_unpinned()
             for member_id in wanted:
                 self._begin_sending(member_id)
             self._resend_late()
@@ -425,6 +435,13 @@ class StateKeeper:
         self._saved_log_bytes = self._disk.size_bytes
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
 
+    def _drop_unpinned(self) -> None:
+        """Drop the entries that followers have received since the last save."""
+        with self._saving:
+            size_bytes = self._disk.size_bytes
+            self._drop_log()
+            self._saved_log_bytes -= max(0, size_bytes - self._disk.size_bytes)
+
     def _drop_log(self) -> None:
         tail = self._disk.tail_start(self._log_bytes_max // 2)
         entries_max = witness.TAIL_ENTRIES_MAX if self._disk.is_witness else TAIL_ENTRIES_MAX
@@ -433,10 +450,21 @@ class StateKeeper:
         with self._lock:
             pins = [o.reader.index + 1 for o in self._outgoing.values()]
             pins += [i + 1 for m, (i, _) in self._installed.items() if self._is_pinned_locked(m)]
-        if self._disk.size_bytes < PINNED_FACTOR * self._log_bytes_max:
-            keep = min([keep, *pins])
-        if keep > self._disk.first_index:
+        first_index = self._disk.first_index
+        pins += [match + 1 for match in self._host.live_match_indexes() if match + 1 >= first_index]
+        self._is_log_pinned = min(pins, default=keep) < keep and self._may_grow()
+        if self._is_log_pinned:
+            keep = min(pins)
+        if keep > first_index:
             self._host.drop_log(keep)
+
+    def _may_grow(self) -> bool:
+        """Whether the log may stay as long as it is for the sake of a follower."""
+        size_bytes = self._disk.size_bytes
+        if size_bytes < PINNED_FACTOR * self._log_bytes_max:
+            return True
+        wanted_bytes = PINNED_FACTOR * max(self._snapshot_bytes, PINNED_BYTES_MIN)
+        return size_bytes < min(wanted_bytes, self._disk.bytes_free() // 2)
 
     def _begin_sending(self, member_id: MemberId) -> None:
         with self._lock:
@@ -463,6 +491,7 @@ class StateKeeper:
                 return
             self._outgoing[member_id] = outgoing
             self._begun_s[member_id] = now_s
+            self._snapshot_bytes = reader.size_bytes
         index = reader.index
         log.info("sending a snapshot to=%s index=%d bytes=%d", member_id, index, reader.size_bytes)
         self._send(outgoing, term)

@@ -384,7 +384,9 @@ def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Pat
         )
         draw()
         with cluster.resp("node1") as client:
-            assert [line for line in LEVEL_8 if isinstance(client.ask(*line.split()), KVError)] == []
+            assert [
+                line for line in LEVEL_8 if isinstance(client.ask(*line.split()), KVError)
+            ] == []
         cluster.in_step()
 
 

@@ -93,7 +93,9 @@ class Terminal:
         for process in psutil.process_iter():
             with suppress(OSError, psutil.Error):
                 is_ours = os.readlink(f"/proc/{process.pid}/ns/net") == own
-                is_meant = process.pid != self._holder.pid and containing in " ".join(process.cmdline())
+                is_meant = process.pid != self._holder.pid and containing in " ".join(
+                    process.cmdline()
+                )
                 if is_ours and is_meant:
                     process.kill()
                     found.append(process)

@@ -67,7 +67,7 @@ SECRETS: Final = (
 
 def group(name: str) -> list[str]:
     """The distinct examples of a group, oldest first."""
-    patterns = {**{pattern: "" for pattern in NOT_RUN}, **{p: n for n, p in GROUPS.items()}}
+    patterns = {**dict.fromkeys(NOT_RUN, ""), **{p: n for n, p in GROUPS.items()}}
     found = [
         each.text
         for each in all_examples()
@@ -154,7 +154,9 @@ def run_step(terminal: Terminal, language: str, functions: str, text: str) -> st
     said = terminal.python(text) if language == "python" else terminal.run(script)
     for command, printed in PRINTS.items():
         assert not re.search(command, text) or re.search(printed, said), f"{text}\n{said}"
-    if text.splitlines()[-1].startswith("kill -9"):  # a person types the next command a second later
+    if text.splitlines()[-1].startswith(
+        "kill -9"
+    ):  # a person types the next command a second later
         terminal.run("redis-cli -p 6380 DBSIZE || redis-cli -p 6381 DBSIZE")
     return said
 
@@ -205,7 +207,9 @@ def test_python_examples_run(terminal: Terminal) -> None:
     for program in group("program"):
         said = terminal.python(CONTEXT + program + USES_CLIENTS)
         assert "print(" not in program or re.fullmatch(r"I have the lock.* \d+\n", said)
-    stored = "import sqlite3; print(*sqlite3.connect('reports.db').execute('SELECT text FROM report'))"
+    stored = (
+        "import sqlite3; print(*sqlite3.connect('reports.db').execute('SELECT text FROM report'))"
+    )
     assert terminal.python(stored) == "('all is well',)\n"
 
     for program in group("watch"):
@@ -290,7 +294,9 @@ def check_change_feed(terminal: Terminal, text: str) -> None:
     terminal.run("""redis-cli SET config:a '{"on": true}' && redis-cli DEL config:b""")
 
     eventually(
-        lambda: {*map(without_versions, shown)} <= {*without_versions(output.read_text()).split("\n")},
+        lambda: (
+            {*map(without_versions, shown)} <= {*without_versions(output.read_text()).split("\n")}
+        ),
         "both changes have come",
         explain=output.read_text,
     )
@@ -321,7 +327,9 @@ def test_commands_for_the_managers_nodes_succeed(terminal: Terminal) -> None:
         elif text.startswith(START):
             terminal.run(STATUS)
         else:
-            assert terminal.run(f"redis-cli -p {7000 if 'elsewhere' in text else 6379} GET k") == "v\n"
+            assert (
+                terminal.run(f"redis-cli -p {7000 if 'elsewhere' in text else 6379} GET k") == "v\n"
+            )
         wipe(terminal)
         terminal.run("rm -rf elsewhere monday.kv /dev/shm/kv-store-*")
 
@@ -368,13 +376,17 @@ def test_data_comes_from_redis_and_goes_there(terminal: Terminal) -> None:
         if "--replicaof" in text:
             start_machines(terminal)
             terminal.run("redis-cli -h 10.0.0.1 SET k ours")
-            terminal.start(f"exec {text.strip()} --bind 127.0.0.1 10.0.0.2 --bind-source-addr 10.0.0.2")
+            terminal.start(
+                f"exec {text.strip()} --bind 127.0.0.1 10.0.0.2 --bind-source-addr 10.0.0.2"
+            )
         else:
             bind = "10.0.0.9" if is_remote else "127.0.0.1"
             terminal.start(f"exec redis-server --bind {bind} --port {port} --protected-mode no")
             terminal.run(f"{START} && until {theirs} PING; do sleep 0.1; done")
             if port == 6379:
-                terminal.run(f"{theirs} SET k theirs && {theirs} ACL SETUSER ann on '>pw' '~k' +get")
+                terminal.run(
+                    f"{theirs} SET k theirs && {theirs} ACL SETUSER ann on '>pw' '~k' +get"
+                )
             else:
                 terminal.run("redis-cli SET k ours")
             # The page says to repeat these lines until the replica is online, and has caught up.
@@ -438,7 +450,10 @@ def test_commands_for_tls_create_a_cluster_that_the_clients_reach(terminal: Term
 def test_commands_for_operators_succeed(terminal: Terminal) -> None:
     terminal.run(SECRETS)
     password = terminal.local("/etc/kv-store/password")
-    terminal.environ |= {"KV_PASSWORD_FILE": password, "REDISCLI_AUTH": Path(password).read_text().strip()}
+    terminal.environ |= {
+        "KV_PASSWORD_FILE": password,
+        "REDISCLI_AUTH": Path(password).read_text().strip(),
+    }
     *_, server = group("machines")
     start_machines(terminal, server)
     (learner,) = (text for text in group("operator") if "--learner" in text)
@@ -527,7 +542,13 @@ def test_other_examples_of_the_library_run(terminal: Terminal) -> None:
     examples = group("raft")
     counter, once, tls, certificates, test = (
         [text for text in examples if part in text][-1]
-        for part in ("class Counter", "def apply(self, command: bytes) -> int:\n", "TlsFiles", "openssl", "def test_")
+        for part in (
+            "class Counter",
+            "def apply(self, command: bytes) -> int:\n",
+            "TlsFiles",
+            "openssl",
+            "def test_",
+        )
     )
     others = {*examples} - {once, tls, certificates, test}
     assert all("class Counter" in text or "counter.py" in text for text in others)

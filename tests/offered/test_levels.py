@@ -38,7 +38,9 @@ def test_write_that_a_released_level_does_not_know_needs_a_higher_level(level: i
     unknown = [
         (each, option)
         for each in writes
-        for option in (options_in(each.usage) - known[each.name] if each.name in known else [each.name])
+        for option in (
+            options_in(each.usage) - known[each.name] if each.name in known else [each.name]
+        )
     ]
 
     assert len(writes) > 100

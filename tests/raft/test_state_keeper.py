@@ -132,6 +132,48 @@ def test_log_behind_a_state_just_installed_is_kept_for_a_while(
     assert kept.host.dropped == [25]  # the tail is bounded in entries, however small they are
 
 
+def _append(kept: Kept, count: int, size_bytes: int = 0) -> None:
+    for index in range(1, count + 1):
+        kept.disk.append(
+            HardState(1, None), [Entry(index, 1, EntryKind.COMMAND, bytes(size_bytes))]
+        )
+    kept.keeper._saved_index = count
+
+
+def test_log_is_kept_for_a_live_follower_and_dropped_as_that_catches_up(
+    kept: Kept, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshots, "TAIL_ENTRIES_MAX", 5)
+    _append(kept, 29)
+    kept.host.matched = [29, 5]
+    kept.keeper._drop_log()
+
+    for kept.host.matched in ([29, 15], [29, 27]):
+        assert kept.keeper._is_log_pinned
+        kept.keeper._drop_unpinned()
+
+    assert kept.host.dropped == [6, 16, 25]
+    assert not kept.keeper._is_log_pinned
+
+
+@pytest.mark.parametrize(
+    ("free_mib", "floor_mib", "is_kept"), [(1000, 64, True), (10, 64, False), (1000, 1, False)]
+)
+def test_short_log_keeps_large_commands_during_a_transfer_within_bounds(
+    kept: Kept, monkeypatch: pytest.MonkeyPatch, free_mib: int, floor_mib: int, is_kept: bool
+) -> None:
+    """The log's usual size is 1 MiB, and 6 MiB are written while the snapshot is sent."""
+    monkeypatch.setattr(kept.disk, "bytes_free", lambda: free_mib << 20)
+    monkeypatch.setattr(snapshots, "PINNED_BYTES_MIN", floor_mib << 20)
+    kept.keeper.lead(1)
+    kept.keeper._begin_sending("follower")
+    _append(kept, 3, 2 << 20)
+
+    kept.keeper._drop_log()
+
+    assert kept.host.dropped == ([] if is_kept else [3])
+
+
 def test_saves_of_nodes_whose_logs_grow_alike_are_due_at_different_moments(
     kept: Kept, monkeypatch: pytest.MonkeyPatch
 ) -> None:

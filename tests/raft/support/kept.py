@@ -26,6 +26,7 @@ class FakeHost:
 
     def __init__(self) -> None:
         self.posted: list[Message] = []
+        self.matched: list[int] = []  # by the followers that are alive
         self.dropped: list[int] = []
         self.ended: list[tuple[MemberId, int | None]] = []
         self.while_installing: Callable[[], None] = lambda: None
@@ -38,6 +39,9 @@ class FakeHost:
 
     def position_for(self, member_id: MemberId, index: int) -> None:
         """No follower is a witness."""
+
+    def live_match_indexes(self) -> list[int]:
+        return self.matched
 
     def drop_log(self, index: int) -> None:
         self.dropped.append(index)
