@@ -26,6 +26,7 @@ from kvstore.feeds.stream_writer import StreamWriter
 from kvstore.feeds.whole_copies import CopyError, Pace, WholeCopies, WholeCopy, file_without_keys
 from kvstore.protocol.replies import Argv
 from kvstore.state.payload import PLAIN, Write
+from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamMark
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES
@@ -70,11 +71,14 @@ class Replica:
         *,
         wants_only_file: bool = False,
         rdb_filter: RdbFilter | None = None,
+        dialect: Dialect = Dialect.REDIS_7_0,
     ) -> None:
         """``port`` is where it says that it listens."""
         self.host, self.port = host, port
         self.wants_only_file = wants_only_file  # as a backup
         self.rdb_filter = rdb_filter
+        self.dialect = dialect  # of RDB files that it is known to read
+        self.was_warned_of = False  # in the log: it may lack the expiry of hash fields
         self.state = "wait_bgsave"  # in Redis' words; then "send_bulk" and "online"
         self.offset = 0  # that it has acknowledged
         self.heard_s = time.monotonic()
@@ -241,6 +245,7 @@ class Replicas:
             "replica=%s:%d gets a copy bytes=%d offset=%d",
             *(replica.host, replica.port, copy.size_bytes, copy.offset),
         )
+        self._warn_of_field_expiry(replica)
         replica.state = "send_bulk"
         self.full_count += 1
         head = b"+FULLRESYNC %b %d\r\n" % (copy.stream_id, copy.offset) if with_id else b""
@@ -250,13 +255,25 @@ class Replicas:
             yield b""
         return copy.stream_id, copy.offset
 
+    def _warn_of_field_expiry(self, replica: Replica) -> None:
+        """Warn once if hash fields expire, and this replica is not known to understand that."""
+        if replica.was_warned_of or replica.dialect is not Dialect.REDIS_7_0:
+            return
+        if any(keys.expiring_hashes_count for keys in self._machine.store.databases):
+            replica.was_warned_of = True
+            log.warning(
+                "hash fields lose their expiry in the copy for replica=%s:%d, which may be Redis "
+                "7.0: to keep it, use a replica with Redis 8 or Valkey 9, or the file of BGSAVE",
+                *(replica.host, replica.port),
+            )
+
     def _await_copy(self, replica: Replica, least: int) -> Generator[bytes, None, WholeCopy]:
         """A whole copy with this number or a higher one. Raises CopyError."""
         while True:
-            copy = self._copies.get(self.stream, least)
+            copy = self._copies.get(self.stream, least, replica.dialect)
             while not copy.done.wait(SIGN_S):
                 yield from _sign_of_life(replica)
-            if copy.number >= least:
+            if copy.number >= least and copy.dialect is replica.dialect:
                 copy.check()
                 return copy
 
@@ -268,6 +285,7 @@ class Replicas:
             now_s = time.monotonic()
             if now_s > heard_s + HEAR_S:
                 replica.hear()
+                self._warn_of_field_expiry(replica)
                 heard_s = now_s
             stream = self.stream
             if stream is None or stream.id != stream_id or stream.has_fault:

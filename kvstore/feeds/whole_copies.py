@@ -25,6 +25,7 @@ from kvstore.client.rdb_file import END, MAGIC
 from kvstore.data.dump import VERSION
 from kvstore.state import rdb_snapshot
 from kvstore.state.libraries import decode_libraries, rdb_records
+from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
 from raft.disk_health import DISK_RESERVE_BYTES
@@ -49,7 +50,7 @@ class CopyError(Exception):
 
 
 @contextmanager
-def redis_file(reader: SnapshotReader, directory: Path) -> Iterator[Path]:
+def redis_file(reader: SnapshotReader, directory: Path, dialect: Dialect) -> Iterator[Path]:
     """The file that Redis would write of a saved state. In the end it is deleted, if it is still there.
 
     Raises OSError or CopyError.
@@ -59,7 +60,7 @@ def redis_file(reader: SnapshotReader, directory: Path) -> Iterator[Path]:
         raise CopyError("the disk of this node has no room for a copy")
     with TemporaryDirectory(dir=directory, prefix=FOLDER) as folder:
         path = Path(folder) / "dump.rdb"
-        if rdb_snapshot.start(reader, path).wait():
+        if rdb_snapshot.start(reader, path, dialect).wait():
             raise CopyError("the copy could not be written; the node's log says why")
         yield path
 
@@ -74,9 +75,10 @@ def file_without_keys(libraries: bytes | None) -> bytes:
 class WholeCopy:
     """A file, complete when ``done`` is set."""
 
-    def __init__(self, number: int, stream: ReplicaStream) -> None:
+    def __init__(self, number: int, stream: ReplicaStream, dialect: Dialect) -> None:
         """From now on ``stream`` keeps what has to follow, until ``let_go``."""
         self.number = number  # in the order in which they are begun
+        self.dialect = dialect
         self._stream = stream
         stream.await_from(self, stream.offset)
         self.done = threading.Event()
@@ -93,7 +95,7 @@ class WholeCopy:
             stream = reader.header.stream
             if stream is None:
                 raise CopyError("the stream for replicas has just ended")
-            with redis_file(reader, directory) as path:
+            with redis_file(reader, directory, self.dialect) as path:
                 self._file = path.open("rb")  # it stays open as long as somebody needs it
         finally:
             reader.close()
@@ -110,11 +112,11 @@ class WholeCopy:
         if self.trouble:
             raise CopyError(self.trouble)
 
-    def fits(self, stream: ReplicaStream, least: int) -> bool:
+    def fits(self, stream: ReplicaStream, least: int, dialect: Dialect) -> bool:
         """Whether a replica can go on with this stream behind it, and its number is no lower."""
         if not self.done.is_set():
             return True
-        if self.number < least:
+        if self.number < least or self.dialect is not dialect:
             return False
         is_fresh = not self.trouble and time.monotonic() < self.made_s + FRESH_S
         return is_fresh and self.stream_id == stream.id and stream.has(self.offset)
@@ -141,19 +143,19 @@ class WholeCopies:
         for folder in directory.glob(f"{FOLDER}*"):  # this node was killed while it made a copy
             shutil.rmtree(folder, ignore_errors=True)
 
-    def get(self, stream: ReplicaStream | None, least: int = 0) -> WholeCopy:
+    def get(self, stream: ReplicaStream | None, least: int, dialect: Dialect) -> WholeCopy:
         """One that goes on with this stream. Raises CopyError.
 
-        If one is under way it is that, whatever its number: if that is below ``least``, wait for its end,
-        and ask again.
+        If one is under way it is that, whatever its number and dialect: if they do not fit, wait for its
+        end, and ask again.
         """
         with self._lock:
             if stream is None:
                 raise CopyError("the stream for replicas has just ended")
-            if self._last is None or not self._last.fits(stream, least):
+            if self._last is None or not self._last.fits(stream, least, dialect):
                 self._let_go()
                 self.count += 1
-                self._last = WholeCopy(self.count, stream)
+                self._last = WholeCopy(self.count, stream, dialect)
                 thread = threading.Thread(
                     target=self._make, args=(self._last,), name="replica-copier", daemon=True
                 )

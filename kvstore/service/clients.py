@@ -22,6 +22,7 @@ from kvstore.protocol.resp import encode_request
 from kvstore.service.link import Link
 from kvstore.service.service import Service
 from kvstore.service.unread import UnreadElements
+from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.transactions import CommandQueue
 
 
@@ -41,6 +42,7 @@ class Replication:
         self.port = 0  # where it says that it listens
         self.wants_only_file = False  # it will ask for a whole copy, and not for what follows
         self.rdb_filter: RdbFilter | None = None  # all that the copy is to hold
+        self.dialect = Dialect.REDIS_7_0  # of RDB files that it is known to read
         self.replica: Replica | None = None  # it is one
 
 

@@ -18,6 +18,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.feeds.whole_copies import CopyError, redis_file
+from kvstore.state.rdb_snapshot import PLAIN_HEADER, Dialect
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
 from raft.disk import sync, sync_directory
@@ -57,6 +58,7 @@ class Saves:
         self.last_s = int(time.time())
         self.took_s = -1  # to write the newest one
         self.count = 0
+        self._needs_redis_7_4 = False  # to load the newest one
         self.trouble = ""  # why the last attempt has failed
         # After so many seconds with so many changes a file is due, as CONFIG SET save has it.
         self.points: tuple[tuple[int, int], ...] = ()
@@ -127,14 +129,25 @@ class Saves:
         """Returns the revision that is in it."""
         reader = self._open_snapshot()
         try:
-            with redis_file(reader, self._directory) as path:
+            with redis_file(reader, self._directory, Dialect.REDIS_7_4) as path:
                 with path.open("rb") as file:
                     sync(file.fileno())
+                    self._note_header(file.read(len(PLAIN_HEADER)))
                 path.replace(self._directory / FILE_NAME)
                 sync_directory(self._directory)
             return reader.header.revision
         finally:
             reader.close()
+
+    def _note_header(self, header: bytes) -> None:
+        """Warn when the file begins to need a newer Redis."""
+        before, self._needs_redis_7_4 = self._needs_redis_7_4, header != PLAIN_HEADER
+        if self._needs_redis_7_4 and not before:
+            log.warning(
+                "%s has hash fields that expire, so only Redis 7.4 or later can load it: for an "
+                "older Redis or for Valkey, fetch a file without their expiry by redis-cli --rdb",
+                FILE_NAME,
+            )
 
 
 def parse_points(text: str) -> tuple[tuple[int, int], ...]:

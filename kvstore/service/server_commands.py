@@ -18,7 +18,7 @@ from kvstore.access.users import key_flags
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.replicas import RdbFilter
-from kvstore.protocol.arguments import parse_int, printable, syntax_error
+from kvstore.protocol.arguments import canonical_int, parse_int, printable, syntax_error
 from kvstore.protocol.command import Command
 from kvstore.protocol.patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
@@ -35,6 +35,7 @@ from kvstore.service.info import info
 from kvstore.service.info_memory import memory_stats
 from kvstore.service.saves import FILE_NAME
 from kvstore.service.subcommands import Subcommand, Subcommands
+from kvstore.state.rdb_snapshot import Dialect
 from raft.errors import AskAgainError, NoLeaderError, RaftError
 
 # ---- The server ----------------------------------------------------------------------------------
@@ -332,6 +333,10 @@ def replconf(client: Client, argv: Argv) -> Reply:
             client.replication.wants_only_file = parse_int(value) != 0
         elif option.lower() == b"rdb-filter-only":  # from redis-cli --functions-rdb
             client.replication.rdb_filter = _parse_rdb_filter(value)
+        elif (option.lower(), value.lower()) == (b"capa", b"rdb-channel-repl"):  # from Redis 8 on
+            client.replication.dialect = Dialect.REDIS_7_4
+        elif option.lower() == b"version" and (canonical_int(value.partition(b".")[0]) or 0) >= 9:
+            client.replication.dialect = Dialect.VALKEY_9  # only Valkey tells its version
     return OK
 
 

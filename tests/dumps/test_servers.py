@@ -147,7 +147,7 @@ def test_move_to_another_server_brings_all_there_and_back(
 
 
 def test_another_server_as_a_replica_has_all(single: Cluster, here: Any, other: Redis) -> None:
-    """But fields never expire there. It need not know the dumps that come here."""
+    """Whether fields expire there depends on its version. It need not know the dumps that come here."""
     contents = fill_here(here)
     there: Any = redis.Redis(port=other.address.port)
 
@@ -158,9 +158,8 @@ def test_another_server_as_a_replica_has_all(single: Cluster, here: Any, other: 
     eventually(lambda: there.exists("later"), "the replica follows")
 
     contents[b"later"] = VALUES[new_dump]
-    assert contents_of(there) == {
-        key: in_order(for_redis_7(each)) for key, each in contents.items()
-    }
+    kept_of = (lambda each: each) if other.knows("HGETEX") else for_redis_7
+    assert contents_of(there) == {key: in_order(kept_of(each)) for key, each in contents.items()}
 
 
 def test_migrate_from_another_server_brings_a_key_of_any_type(

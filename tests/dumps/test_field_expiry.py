@@ -1,0 +1,51 @@
+"""The expiry of hash fields reaches dump.rdb and the replicas that understand it. Else the log warns."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from kvstore.manager.ports import free_ports
+from tests.dumps.make_dumps import running
+from tests.dumps.test_servers import PROGRAMS
+from tests.support.cluster import eventually
+from tests.support.single_node import SingleNode
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+_END_MS = 4_102_444_800_000
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_field_expiry_is_saved_and_replicated(
+    program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    node = SingleNode(tmp_path, free_ports(1)[0])
+    try:
+        node.serves()
+        here: Any = redis.Redis(port=node.address[1])
+        here.hset("h", mapping={"copied": 1, "streamed": 2, "lasting": 3})
+        here.hpexpireat("h", _END_MS, "copied")
+        here.save()
+        assert (node.directory / "dump.rdb").read_bytes().startswith(b"REDIS0012")
+        node.await_output("only Redis 7.4 or later can load it")
+
+        with running(program, tmp_path) as other:
+            there: Any = redis.Redis(port=other.address.port)
+            there.replicaof(*node.address)
+            eventually(lambda: there.exists("h"), "the replica has a copy")
+            here.pipeline().hpexpireat("h", _END_MS + 1, "streamed").set("done", 1).execute()
+            eventually(lambda: there.exists("done"), "the replica follows")
+
+            assert there.hlen("h") == 3
+            if other.knows("HGETEX"):  # Redis 8 or Valkey 9
+                ends_ms = there.hpexpiretime("h", "copied", "streamed", "lasting")
+                assert ends_ms == [_END_MS, _END_MS + 1, -1]
+            else:
+                node.await_output("hash fields lose their expiry")
+    finally:
+        node.kill()
