@@ -21,7 +21,7 @@ _INFINITY: Final = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
 _URL_SAFE: Final = str.maketrans("-_", "+/")
 # In 1973. A smaller number is a duration, or a Unix time in seconds.
 _UNIX_MS_MIN: Final = 10**11
-UNIX_S_MIN: Final = 10**9  # in 2001; as a duration it would be 31 years
+_UNIX_S_MIN: Final = 10**9  # in 2001; as a duration it would be 31 years
 
 
 class FloatLiteral(float):
@@ -81,18 +81,13 @@ def number(value: object) -> Decimal:
     return Decimal(text)
 
 
-def amount(value: object) -> Decimal:
-    """A count or a duration. Unlike a score, its text may have a dot that separates thousands."""
+def whole_number(value: object) -> int:
+    """A whole number that is not negative. In a text, a dot may separate thousands."""
     if isinstance(value, str) and _MAY_BE_THOUSANDS.fullmatch(value.strip()):
         raise ValueError(
             f"{shown(value)} is ambiguous: write it without quotes, or without the dot"
         )
-    return number(value)
-
-
-def whole_number(value: object) -> int:
-    """A whole number that is not negative."""
-    found = amount(value)
+    found = number(value)
     if found < 0 or found != int(found):
         raise ValueError(f"{shown(value)} is not a whole number from 0 on")
     return _as_int64(found, value)
@@ -119,7 +114,7 @@ def unix_ms(value: object) -> int:
     found = _as_int64(number(value), value)
     if found < _UNIX_MS_MIN:
         hint = "This looks like seconds: multiply it by 1000"
-        if found < UNIX_S_MIN:
+        if found < _UNIX_S_MIN:
             hint = "For no expiry write null"
         raise ValueError(f"{shown(value)} is not a Unix time in milliseconds. {hint}")
     return found

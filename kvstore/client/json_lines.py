@@ -1,8 +1,8 @@
 """Parses one line of a JSONL file into a key with its value, expiry and database.
 
-Rule 1: a field that decides where a key goes or when it expires is applied, or the line is refused. That
-includes a field whose name only resembles such a one.
-Rule 2: any other field that is left out gets a note.
+Rule 1: a known field is applied, or the line is refused with the cause.
+Rule 2: any other field is left out, with a note. That includes names such as ``ttl`` and ``db``, which may
+be the user's own data: their note names the field that would count.
 
 ``kvstore/manager/transfer.py`` writes such lines, and shows their forms.
 """
@@ -29,11 +29,10 @@ _TYPES: Final[dict[str, str]] = {
     **dict.fromkeys(("value", "text", "base64"), "string"),
     **{kind: kind.replace("sorted_set", "zset") for kind in json_values.KINDS},
 }
-_OPTIONS: Final = ("database", "expires_ms", "ttl", "ttl_ms", json_values.DEADLINES)
+_OPTIONS: Final = ("database", "expires_ms", json_values.DEADLINES)
 # Each field by its name in lower case and without separators, so expiresMs is expires_ms.
 _FIELDS: Final = {
-    **{name.replace("_", ""): name for name in ("key", "key_base64", "type", *_TYPES, *_OPTIONS)},
-    "db": "database",
+    name.replace("_", ""): name for name in ("key", "key_base64", "type", *_TYPES, *_OPTIONS)
 }
 _PLAIN: Final = frozenset(("key", "value"))
 _SEPARATORS: Final = re.compile(r"[\s_-]")
@@ -121,14 +120,10 @@ def _known_fields(found: dict[str, Any], notes: set[str]) -> tuple[dict[str, Any
     names: dict[str, str] = {}
     for name, value in all_pairs(found):
         field, resembles = _meaning(name)
-        if resembles and not is_blank(value):
-            raise BadRequestError(
-                f"the field {name!r:.40} is not known. If it is meant as {resembles}, rename it. "
-                "Otherwise remove it"
-            )
         # "Value" beside "value" is the user's own.
         if field is None or (field != name and field in found and field not in _OPTIONS):
-            notes.add(_left_out(name))
+            hint = f" If it is meant as {resembles}, rename it." if resembles else ""
+            notes.add(_left_out(name) + hint)
         elif field in fields and repr(fields[field]) != repr(value):
             raise BadRequestError(f"{field} comes twice, with different values")
         else:
@@ -143,11 +138,11 @@ def _meaning(name: str) -> tuple[str | None, str]:
     if plain in _FIELDS:
         return _FIELDS[plain], ""
     close = difflib.get_close_matches(plain, [o.replace("_", "") for o in _OPTIONS], 1, 0.82)
-    field = _FIELDS[close[0]] if close else ""
+    field = _FIELDS[close[0]] if close else "database" if plain == "db" else ""
     if field in ("database", json_values.DEADLINES):
         return None, field
     if field == "expires_ms" or _OTHER_EXPIRY.fullmatch(plain):
-        return None, "expires_ms (Unix time in milliseconds) or ttl (seconds from now)"
+        return None, "expires_ms (Unix time in milliseconds)"
     return None, ""
 
 
@@ -169,20 +164,6 @@ def _read(fields: dict[str, Any], name: str, parse: Callable[[object], T]) -> T 
 def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
     """When the key expires, in Unix time; 0: never."""
     expires_ms = _read(fields, "expires_ms", json_fields.unix_ms) or 0
-    for name, unit, unit_ms in (("ttl_ms", "milliseconds", 1), ("ttl", "seconds", 1000)):
-        ttl = _read(fields, name, json_fields.amount)
-        if ttl is None or ttl == -1:  # as TTL answers for a key without expiry
-            continue
-        if expires_ms:
-            notes.add(f"The field {name!r} is left out where a more exact expiry is given.")
-        elif 1 <= ttl * unit_ms < 1000 * json_fields.UNIX_S_MIN:
-            notes.add(f"The field {name!r} is read as {unit} from now: these keys expire.")
-            expires_ms = now_ms + int(ttl * unit_ms)
-        else:
-            raise BadRequestError(
-                f"{name}: {shown(fields[name])} is not a time to live in {unit}. For no expiry write "
-                "null, and for a Unix time use expires_ms"
-            )
     if 0 < expires_ms <= now_ms:
         notes.add("Some keys have expired already. They are deleted at once.")
     if expires_ms >= _YEAR_10000_MS:
