@@ -7,9 +7,10 @@ that makes it, and a ``SessionHandle`` is shared by all threads of a process.
 from __future__ import annotations
 
 import itertools
+from collections.abc import Sequence
 from typing import Final
 
-from kvstore.commands.registry import has_write_subcommand, lookup, wait_ms
+from kvstore.commands.registry import has_write_subcommand, keys_of, lookup, wait_ms
 from kvstore.errors import (
     AnswerForgottenError,
     BadRequestError,
@@ -98,6 +99,11 @@ class Call:
         return self._serials[0] if self._serials else 0
 
     @property
+    def argv(self) -> list[bytes]:
+        """The request whose reply the caller gets."""
+        return self._writes[self._answer_at]
+
+    @property
     def may_have_changed(self) -> bool:
         """Whether it may have changed something by now."""
         return self._maybe_done or not (self._reads or self.open)
@@ -168,6 +174,35 @@ class Call:
         if not (self.in_session and isinstance(reply, MismatchError | BadRequestError)):
             told = f"An earlier attempt may have been done. The last one was not: {reply}"
             self.reply = OutcomeUnknownError(told)
+
+
+def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
+    """Close each open read that, if sent again, could see a later write of its pipeline."""
+    written: set[bytes | None] = set()
+    for call in reversed(pipeline):
+        is_read, keys = _access(call.argv)
+        if not is_read:
+            written |= keys if call.may_have_changed else set()
+        elif call.open and written and (None in keys or None in written or keys & written):
+            call.open = False
+            call.reply = OutcomeUnknownError(
+                "This read got no reply, and a later write of the same pipeline may have changed "
+                "its key. Read again to get the present value."
+            )
+
+
+def _access(argv: list[bytes]) -> tuple[bool, set[bytes | None]]:
+    """Whether a request is a read of keys, and the keys that it reads or writes. None stands for any key."""
+    try:
+        command = lookup(argv)
+        keys: set[bytes | None] = {*keys_of(command, argv)}
+    except BadRequestError:
+        return False, set()
+    if not command.is_for_store:
+        return False, set()
+    if not keys or "script" in command.flags or command.name.startswith("SORT"):
+        keys = {None}
+    return "read" in command.flags, keys
 
 
 def _wait_s(argv: list[bytes]) -> float:

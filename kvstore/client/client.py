@@ -46,7 +46,7 @@ from dataclasses import replace
 from numbers import Number
 from typing import Final, NamedTuple, Self, cast
 
-from kvstore.client.calls import OPEN_SESSION, Call, SessionHandle
+from kvstore.client.calls import OPEN_SESSION, Call, SessionHandle, fail_overtaken_reads
 from kvstore.client.lock import Lock, hold
 from kvstore.client.login import Login, parse_addresses
 from kvstore.client.pool import (
@@ -485,7 +485,8 @@ class KVStoreClient:
         """The replies to many requests, which are sent without waiting for each. Errors are in their places.
 
         Around a failover some requests may be sent again after later ones were done. If the order
-        of requests matters, make separate calls.
+        of requests matters, make separate calls. A read never sees a later write, though: where it
+        could, its reply is an OutcomeUnknownError.
         """
         return self._replies_to([self._call(argv) for argv in requests])
 
@@ -587,11 +588,12 @@ class KVStoreClient:
             failure = self._attempt(
                 caller, pool, address, chunk, deadline, may_redirect=not excuses
             )
-            waiting.extendleft(call for call in reversed(chunk) if call.open)
-            if failure is None:
+            if failure is None:  # no call is open
                 pauses = _pauses()
                 excuses.clear()
                 continue
+            fail_overtaken_reads(chunk)
+            waiting.extendleft(call for call in reversed(chunk) if call.open)
             # An attempt that the deadline has cut short tells less than the one before it.
             if address not in excuses or time.monotonic() < deadline:
                 excuses[address] = _excuse(failure, pool.directory)

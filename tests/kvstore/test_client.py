@@ -407,6 +407,29 @@ def test_request_when_its_answer_is_lost_then_is_sent_again_and_done_once(
     assert cluster.done[command] == (2 if read_twice else 1)
 
 
+@pytest.mark.parametrize(
+    ("read", "write", "is_answered"),
+    [
+        ("GET k", "SET k new", False),
+        ("MGET other k", "DEL k", False),
+        ("DBSIZE", "SET other new", False),
+        ("GET k", "FLUSHALL", False),
+        ("GET k", "SET other new", True),
+        ("PING", "SET k new", True),
+    ],
+)
+def test_read_of_a_pipeline_when_it_is_sent_again_then_it_sees_no_later_write(
+    cluster: FakeCluster, client: KVStoreClient, read: str, write: str, is_answered: bool
+) -> None:
+    client.set("k", "old")
+    cluster.faults.extend([OutcomeUnknownError("no majority"), Fault.DONE_AND_DROPPED])
+
+    found, written = client.execute_many([read.split(), write.split()])
+
+    assert found in (b"old", "PONG") if is_answered else isinstance(found, OutcomeUnknownError)
+    assert not isinstance(written, KVError)
+
+
 def test_answer_when_it_was_lost_then_is_that_of_the_first_time(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
