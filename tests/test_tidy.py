@@ -49,6 +49,7 @@ SHARED: Final = (
         "kvstore.startup",
         "kvstore.version",
         "kvstore.node.host",
+        "kvstore.node.unused_data",
     ),
     *("kvstore.state.snapshots", "kvstore.state.state_rows", "kvstore.state.rescue"),  # for backups
     *("kvstore.state.past", "kvstore.state.store", "kvstore.data.keyspace"),  # for restores
@@ -208,7 +209,10 @@ def test_library_does_not_speak_of_the_store() -> None:
     """Its users have neither its programs, its flags and its pages, nor its words."""
     words = r"kv_?-?store|cluster_manager|docs/|Redis|\b(primar|secondar)(y|ies)\b| --[a-z]{3}|the store"
 
-    assert not _lines_with(re.compile(words), [*(ROOT / "raft").glob("*.*")])
+    found = _lines_with(re.compile(words), [*(ROOT / "raft").glob("*.*")])
+
+    # Except for the warning that both distributions own this package.
+    assert not [line for line in found if not re.search("`kv-store-server`|pip install --", line)]
 
 
 # ---- Purity ------------------------------------------------------------------------------------

@@ -38,6 +38,7 @@ from kvstore.manager.processes import Processes, Restarts, Spawn, ending
 from kvstore.manager.reports import ClusterBusyError, ManagerError, Report, counted, silent
 from kvstore.manager.status import ClusterStatus, MemberRow, survey
 from kvstore.node.host import RECORD_NAME, data_dir_at, logout_warning, port_user, root_warning
+from kvstore.node.unused_data import unused_data_in
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED, PEER_PORT_OFFSET
 
@@ -158,6 +159,7 @@ class ClusterManager(ClusterOperator):
         has data only the node that failed is stopped.
         """
         with self._exclusively(report):
+            self._check_no_other_data()
             self._start_locked(report, progress)
 
     @contextmanager
@@ -266,6 +268,18 @@ class ClusterManager(ClusterOperator):
                 f"data of {' and '.join(sorted(ids))}. Leave the data where it is. Put back the "
                 "cluster.json of that cluster, or delete this one and give --nodes, --base-port and the "
                 "flags again"
+            )
+
+    def _check_no_other_data(self) -> None:
+        """Raises ManagerError if a first start would create an empty cluster beside other nodes' data."""
+        is_first_start = self._local.record is None and not any(
+            node.in_memory or node.holds_data() for node in self.nodes
+        )
+        if is_first_start and (found := unused_data_in(self.data_dir)):
+            raise ManagerError(
+                f"{', '.join(str(each.directory) for each in found)}: this is the data of a stopped "
+                "cluster whose nodes have other names. Nothing was started. Start those nodes with "
+                "kv_store_server.py, or use another --data-dir for a new cluster"
             )
 
     def _check_may_start(self, missing: Sequence[Node]) -> bool:

@@ -6,7 +6,7 @@ start. Its data then lies beside that directory, and no process uses it.
 
 An explicit ``--data-dir`` turns the check off: that is how to create a second cluster on purpose.
 
-Used by ``kvstore/node/joining.py``, on thread ``main``.
+Used by ``kvstore/node/joining.py`` on thread ``main``, and by the manager.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ def data_of_former_address(settings: Settings) -> list[UnusedData]:
     if not found:
         return []
     peers = {name_of_address(address) for address in settings.join if is_here(address.host)}
-    return [each for each in found if each.node_id not in peers]
+    # Data under its own name was moved aside, so that the node is rebuilt from its cluster.
+    return [each for each in found if each.node_id not in {settings.node_id, *peers}]
 
 
 def explain(settings: Settings, found: Sequence[UnusedData]) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager.ports import free_ports
 from kvstore.node.joining import Caller, JoinError, Lobby, LoneNode, check_address_unchanged
 from kvstore.settings.address import Address
@@ -57,6 +58,22 @@ def test_stopped_peer_on_the_same_machine_is_waited_for() -> None:
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
     assert lobby_of(*BY_ADDRESS).weigh({OTHER: None}).startswith("waiting for 127.0.0.1:2")
+
+
+def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> None:
+    open_member("127.0.0.1-1", directory="127.0.0.1-1.broken").close()
+
+    check_address_unchanged(parse_settings(BY_ADDRESS, {}))
+
+    with pytest.raises(JoinError, match=r"\.broken"):
+        lobby_of(*BY_ADDRESS).weigh({OTHER: LoneNode("127.0.0.1-2", "b", True, (), ("boot",))})
+
+
+def test_manager_creates_no_cluster_beside_the_data_of_other_nodes() -> None:
+    open_member("10.0.0.1-6379").close()
+
+    with pytest.raises(ManagerError, match=r"data/10\.0\.0\.1-6379.* another --data-dir"):
+        ClusterManager(1, None, Path("data")).start(report=lambda _: None)
 
 
 def test_nodes_that_have_swapped_addresses_create_no_cluster() -> None:
