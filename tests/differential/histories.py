@@ -302,6 +302,7 @@ class Writer:
         """Unless it is ``for_redis`` too, there are commands on keys alone, but all, of all types."""
         self._random = random.Random(seed)
         self._seed = seed
+        self._left_out_options = _NEWER_OPTIONS if for_redis else set()
         types = self._random.sample(_TYPES, 2) if for_redis else _TYPES
         self._keys = {group: keys for groups, keys in types for group in groups}
         self._usages = [
@@ -375,8 +376,8 @@ class Writer:
         while usage := usage.strip():
             if usage[0] == "[":
                 end = closing(usage)
-                choices, repeats = _choices(usage[1:end])
-                for _ in range(self._random.randrange(4 if repeats else 2)):
+                choices, repeats = _choices(usage[1:end], self._left_out_options)
+                for _ in range(self._random.randrange(4 if repeats else 2) if choices else 0):
                     words += self._expanded(self._random.choice(choices))
                 usage = usage[end + 1 :]
             elif usage[0] == "<":
@@ -464,11 +465,12 @@ def _is_of_redis(row: Command) -> bool:
     return not row.since.startswith("kv") and row.since < "7.1"
 
 
-def _choices(text: str) -> tuple[list[str], bool]:
+def _choices(text: str, left_out: set[str]) -> tuple[list[str], bool]:
     """What stands between ``|`` in a bracket; and whether it may come several times."""
     choices = alternatives(text.removesuffix(" ..."))
-    older = [choice for choice in choices if choice.split()[0] not in _NEWER_OPTIONS]
-    return older or choices, text.endswith(" ...")
+    return [choice for choice in choices if choice.split()[0] not in left_out], text.endswith(
+        " ..."
+    )
 
 
 def _inline(words: Sequence[bytes]) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from kvstore.protocol.replies import NULL_ARRAY
 from kvstore.server.listener import TCPServer
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from tests.support.cluster import eventually
+from tests.support.cluster import Cluster, eventually
 from tests.support.effects import HeardEffects
 from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked, client_of
 from tests.support.states import NOW, flush, load, open_db, read_one, write, write_lines
@@ -171,3 +172,24 @@ def test_blocked_claim_gets_an_entry_that_becomes_idle_enough(
 
     waiting.hears("*1 *2 $1 s *1 *4 $3 1-0 *2 $1 f $1 v")
     assert len(node.entries) < 15  # it did not poll
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_claim_that_is_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluster) -> None:
+    with closing(trio.resp(trio.secondaries()[0])) as client:
+        for line in (
+            "XGROUP CREATE s g 0 MKSTREAM",
+            "XADD s 1 f v",
+            "XREADGROUP GROUP g c STREAMS s >",
+        ):
+            client.ask(*line.split())
+
+        reply: Any = client.ask(
+            *["XREADGROUP", "GROUP", "g", "d", "BLOCK", "0", "CLAIM", "500", "STREAMS", "s", ">"]
+        )
+
+    ((entry_id, _, idle_ms, deliveries),) = reply[0][1]
+    assert (entry_id, deliveries) == (b"1-0", 1)
+    assert idle_ms >= 500
+    trio.in_step()
