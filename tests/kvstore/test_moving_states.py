@@ -93,6 +93,9 @@ class FakeHost:
     def position_for(self, member_id: MemberId, index: int) -> None:
         """No follower is a witness."""
 
+    def live_match_indexes(self) -> list[int]:
+        return []
+
     def drop_log(self, index: int) -> None:
         self.did.append("log dropped")
         self._disk.drop_before(index)

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -141,7 +142,7 @@ def test_cluster_whose_addresses_all_change_continues_as_the_message_says(
             processes.append(Process(machine, *own, *SHORT_TIMERS))
         return processes[-3:]
 
-    def at_primary(ports: list[int], line: str) -> object:
+    def at_primary(ports: list[int], line: str) -> dict[str, Any] | None:
         for port in ports:
             try:
                 if (answer := ask(("127.0.0.1", port), line))["status"] == "OK":
@@ -154,8 +155,7 @@ def test_cluster_whose_addresses_all_change_continues_as_the_message_says(
     old, new = ports[:3], ports[3:]
     nodes = start_all(old, [[]] * 3)
     eventually(lambda: at_primary(old, "SET order paid"), "the cluster serves")
-    for port in old:
-        eventually(lambda p=port: ask(("127.0.0.1", p), "STATUS")["voters"] == 3, "all vote")
+    eventually(lambda: {ask(("127.0.0.1", p), "STATUS")["voters"] for p in old} == {3}, "all vote")
     for node in nodes:
         node.popen.kill()
         node.popen.wait()

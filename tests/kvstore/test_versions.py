@@ -355,7 +355,8 @@ def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Pat
                 with cluster.resp(node_id) as client:
                     assert client.ask("SADD", "s", *map(str, range(50))) is not None
                     assert client.ask("EVAL", DRAWS, "1", "s") is None
-                    assert len(client.ask("SPOP", "s", "9")) == 9
+                    client.ask("SPOP", "s", "9")
+                    assert client.ask("SCARD", "s") == 41
             cluster.in_step()
 
         with cluster.resp("node1") as client:

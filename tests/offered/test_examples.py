@@ -128,7 +128,8 @@ PRINTS: Final = {
 @pytest.mark.cluster
 @pytest.mark.parametrize("version", RELEASED)
 def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: str) -> None:
-    functions, versions, counted = "", {}, None
+    functions, counted = "", None
+    versions: dict[str, str] = {}
     for page in ("README.md", "docs/QUICKSTART.md"):
         terminal.run(f"{START} && python cluster_manager.py --action failover --to node1 || true")
         for example in on_page(version, page):
@@ -214,13 +215,13 @@ def test_python_examples_run(terminal: Terminal) -> None:
 
     for program in group("watch"):
         terminal.run("redis-cli -h 10.0.0.1 SET config:a 1")
-        _, said = terminal.start(
+        _, output = terminal.start(
             "python -u - <<'END'\n"
             + CONTEXT
             + program.replace("= change.value", "= change.value; print(config)")
             + "END"
         )
-        eventually(lambda said=said: said.read_text() == "{'config:a': 1}\n", "it has the key")
+        assert eventually(output.read_text, "it has the key").strip() == "{'config:a': 1}"
 
 
 @pytest.mark.cluster
@@ -275,7 +276,7 @@ def without_versions(text: str) -> str:
 
 def check_commands(terminal: Terminal, text: str) -> None:
     """Lines of the form ``COMMAND -> REPLY``, or commands that answer OK."""
-    session = {}
+    session: dict[str, str] = {}
     for line in text.splitlines():
         command, _, shown = line.partition("->")
         reply, *_ = shown.split() or ["OK"]
@@ -340,8 +341,7 @@ def test_point_in_time_recovery_brings_the_old_value_back(terminal: Terminal) ->
     for text in group("past"):
         terminal.run(f"mkdir -p /srv/backups && {start} --backup-keep 999 --backup-log 10m")
         terminal.run("redis-cli -h 10.0.0.1 SET user:1 old")
-        backups = terminal.directory / "srv/backups"
-        eventually(lambda backups=backups: any(backups.glob("*.backup")), "there is a backup")
+        eventually(lambda: any(terminal.directory.glob("srv/backups/*.backup")), "it is backed up")
         at_s = await_next_second()
         await_next_second()
         terminal.run("redis-cli -h 10.0.0.1 SET user:1 new")
