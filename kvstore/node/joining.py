@@ -9,7 +9,8 @@ a disk that is not mounted looks like a first start.
 Rule 3: a node that waits can be asked how it is. It answers in both languages on its port for
 clients (``Lobby``), and says who it is on its peer port (``raft/listener.py``).
 Rule 4: a node neither founds a cluster nor lets another one do so while a stopped node's data lies
-beside its own directory (``kvstore/node/unused_data.py``). It stops once nothing else is in the way.
+beside or inside its own directory (``kvstore/node/unused_data.py``). It stops once nothing else is in
+the way.
 
 Thread ``main`` joins; meanwhile ``answer-waiting`` answers. Used by ``kv_store_server.py``.
 """
@@ -522,6 +523,8 @@ def enter_cluster(
             found_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
             log.info("founded cluster=%s", cluster_id)
+            if warning := unused_data.sibling_warning(lobby.settings):
+                log.warning("%s", warning)
     identity = Identity(cluster_id or new_id(), me.member_id, me.node_id)
     disk.save_identity(identity)
     return identity

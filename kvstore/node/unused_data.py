@@ -4,7 +4,10 @@ A node's default data directory is named after the node, and with ``--bootstrap-
 named after its address. After either has changed, the node sees an empty directory, as at its first
 start. Its data then lies beside that directory, and no process uses it.
 
-An explicit ``--data-dir`` turns the check off: that is how to create a second cluster on purpose.
+Adding or dropping ``--data-dir data`` has the same effect, with the data one level below or above.
+
+An explicit ``--data-dir`` is checked only for data inside it: that is how to create a second cluster on
+purpose.
 
 Used by ``kvstore/node/joining.py`` on thread ``main``, and by the manager.
 """
@@ -19,6 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore import manual
+from kvstore.node.host import RECORD_NAME
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import name_of_address
 from kvstore.settings.validation import is_here
@@ -33,21 +37,37 @@ class UnusedData(NamedTuple):
 
 
 def unused_data_in(parent: Path) -> list[UnusedData]:
-    """The subdirectories of ``parent`` that hold a cluster's data and are not locked, by name."""
+    """Those of ``parent`` and its subdirectories that hold a cluster's data and are not locked."""
     found = (
         UnusedData(directory, node_id)
-        for directory in sorted(path.parent for path in parent.glob("*/identity.json"))
+        for directory in (parent, *sorted(path.parent for path in parent.glob("*/identity.json")))
         if (node_id := _member_name(directory))
     )
     return [each for each in found if not _is_locked(each.directory)]
 
 
 def unused_data_beside(settings: Settings) -> list[UnusedData]:
-    """Unused data beside a default data directory that belongs to no cluster yet."""
-    is_chosen = "data-dir" in settings.origins or settings.restore_from is not None
-    if is_chosen or settings.in_memory or _member_name(settings.data_dir):
+    """Unused data around a default data directory, or inside a chosen one, that is in no cluster yet."""
+    if settings.restore_from is not None or settings.in_memory or _member_name(settings.data_dir):
         return []
-    return unused_data_in(settings.data_dir.parent)
+    return unused_data_in(settings.data_dir if _is_chosen(settings) else settings.data_dir.parent)
+
+
+def sibling_warning(settings: Settings) -> str:
+    """A warning for a new cluster in a chosen directory that is named after its node; "" if none."""
+    parent = settings.data_dir.parent
+    is_named_after_node = _is_chosen(settings) and settings.data_dir.name == settings.node_id
+    if not is_named_after_node or settings.in_memory or (parent / RECORD_NAME).exists():
+        return ""
+    found = unused_data_in(parent)
+    if not found:
+        return ""
+    return (
+        f"this node has created an empty cluster in {settings.data_dir}, but the data of a stopped "
+        f"node is beside it: {', '.join(str(each.directory) for each in found)}. If this node was only "
+        f"renamed, stop it and start it with {' or '.join(_flags(settings, each) for each in found)}. "
+        f"See {manual.NEW_ADDRESSES}"
+    )
 
 
 def data_of_former_address(settings: Settings) -> list[UnusedData]:
@@ -65,20 +85,44 @@ def data_of_former_address(settings: Settings) -> list[UnusedData]:
 def explain(settings: Settings, found: Sequence[UnusedData]) -> str:
     """Why the node does not start empty, and the flags that use each directory."""
     places = ", ".join(str(each.directory) for each in found)
-    flags = " or ".join(map(_flags, found))
+    flags = " or ".join(_flags(settings, each) for each in found)
+    if _is_chosen(settings):
+        where, start_empty = "inside", "give a --data-dir that has no node's data inside"
+    else:
+        where, start_empty = "beside", f"add --data-dir {shlex.quote(str(settings.data_dir))}"
     return (
-        f"{settings.data_dir} has no data, but the data of a stopped node is beside it: {places}. "
-        f"If this node has changed its name or address, start it with {flags}. If that is another "
-        "node of its cluster, start that node first. To start empty on purpose, add "
-        f"--data-dir {shlex.quote(str(settings.data_dir))}. See {manual.NEW_ADDRESSES}"
+        f"{settings.data_dir} has no data, but the data of a stopped node is {where} it: {places}. "
+        f"If this node has changed its name, address or --data-dir, start it with {flags}. If that is "
+        f"another node of its cluster, start that node first. {_rebuild_advice(settings, found)}"
+        f"To start empty on purpose, {start_empty}. See {manual.NEW_ADDRESSES}"
     )
 
 
-def _flags(data: UnusedData) -> str:
+def _rebuild_advice(settings: Settings, found: Sequence[UnusedData]) -> str:
+    """Advice for directories that may have been moved aside, such as NAME.broken; "" if there is none."""
+    names = dict.fromkeys(
+        shlex.quote(each.node_id)
+        for each in found
+        if each.directory.name != each.node_id and each.directory != settings.data_dir.parent
+    )
+    if not names:
+        return ""
+    flags = " or ".join(f"--node-id {name}" for name in names)
+    return (
+        f"If the data was moved aside to rebuild the node from its cluster, start it with {flags} "
+        "alone while that cluster runs. Never put an old copy back once the node was rebuilt. "
+    )
+
+
+def _flags(settings: Settings, data: UnusedData) -> str:
     flags = ["--node-id", data.node_id]
-    if data.directory.name != data.node_id:
+    if _is_chosen(settings) or data.directory != settings.data_dir.parent / data.node_id:
         flags += ["--data-dir", str(data.directory)]
     return shlex.join(flags)
+
+
+def _is_chosen(settings: Settings) -> bool:
+    return "data-dir" in settings.origins
 
 
 def _member_name(directory: Path) -> str:

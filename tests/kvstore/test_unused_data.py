@@ -15,7 +15,9 @@ import pytest
 
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager.ports import free_ports
+from kvstore.node.host import RECORD_NAME
 from kvstore.node.joining import Caller, JoinError, Lobby, LoneNode, check_address_unchanged
+from kvstore.node.unused_data import sibling_warning
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG
 from kvstore.settings.parsing import parse_settings
@@ -120,6 +122,57 @@ def test_explicit_data_directory_creates_a_second_cluster() -> None:
     assert lobby_of("--primary", "--node-id=new", "--data-dir=data/new").weigh({}) == ""
 
 
+@pytest.mark.parametrize(
+    ("directory", "flags", "way_back", "way_out"),
+    [
+        (".", (), "--node-id old --data-dir data", "--data-dir=data/old"),
+        ("old", ("--data-dir=data",), "--node-id old --data-dir data/old", "--data-dir=other"),
+    ],
+)
+def test_primary_stops_if_its_data_is_one_level_above_or_below(
+    directory: str, flags: tuple[str, ...], way_back: str, way_out: str
+) -> None:
+    open_member("old", directory=directory).close()
+
+    with pytest.raises(JoinError, match=rf"start it with {way_back}\. ") as stopped:
+        lobby_of("--primary", "--node-id=old", *flags).weigh({})
+
+    assert "rebuild" not in str(stopped.value)
+    assert lobby_of("--primary", *way_back.split()).weigh({}) == ""
+    assert lobby_of("--primary", "--node-id=old", way_out).weigh({}) == ""
+
+
+def test_advice_for_data_that_was_moved_aside_offers_the_rebuild() -> None:
+    open_member("old", directory="old.broken").close()
+
+    with pytest.raises(JoinError, match=r"with --node-id old alone .* Never put an old copy back"):
+        check_address_unchanged(parse_settings(BY_ADDRESS, {}))
+
+    check_address_unchanged(parse_settings([*BY_ADDRESS, "--node-id=old"], {}))
+
+
+def test_sibling_is_named_only_for_a_directory_named_after_a_node_without_a_manager() -> None:
+    open_member("a").close()
+    named = parse_settings(["--node-id=b", "--data-dir=data/b"], {})
+
+    assert "--node-id a --data-dir data/a. " in sibling_warning(named)
+    assert not sibling_warning(parse_settings(["--node-id=b", "--data-dir=data/second"], {}))
+    Path("data", RECORD_NAME).touch()
+    assert not sibling_warning(named)
+
+
+@pytest.mark.cluster
+def test_node_that_creates_a_cluster_beside_a_sibling_warns(
+    tmp_path: Path, processes: list[Process]
+) -> None:
+    open_member("a").close()
+    (port,) = free_ports(1)
+    flags = f"--port={port}", f"--join=127.0.0.1:{port}", "--node-id=b", "--data-dir=data/b"
+    processes.append(node := Process(tmp_path, "--primary", *flags))
+
+    eventually(lambda: "beside it: data/a" in node.output, "it warns")
+
+
 @pytest.fixture
 def processes() -> Iterator[list[Process]]:
     started: list[Process] = []
@@ -151,11 +204,17 @@ def test_cluster_whose_addresses_all_change_continues_as_the_message_says(
                 pass
         return None
 
+    def knows_three_voters(port: int) -> bool:
+        try:
+            return ask(("127.0.0.1", port), "STATUS").get("voters") == 3
+        except ConnectionError:  # a node that has just joined closes the connections that it had
+            return False
+
     ports = free_ports(6)
     old, new = ports[:3], ports[3:]
     nodes = start_all(old, [[]] * 3)
     eventually(lambda: at_primary(old, "SET order paid"), "the cluster serves")
-    eventually(lambda: {ask(("127.0.0.1", p), "STATUS")["voters"] for p in old} == {3}, "all vote")
+    eventually(lambda: all(map(knows_three_voters, old)), "all vote")
     for node in nodes:
         node.popen.kill()
         node.popen.wait()
