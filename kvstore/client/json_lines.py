@@ -13,6 +13,7 @@ import difflib
 import json
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -40,6 +41,7 @@ _OTHER_EXPIRY: Final = re.compile(
     r"(p?expir(e|es|y|ation)|p?ttl|timetolive|ex|px)"
     r"(at|in|on|after|time|date|timestamp)?(ms|millis|milliseconds|s|secs?|seconds)?"
 )
+_EXACT_FLOAT_LIMIT: Final = 2**53  # from here on, one float stands for several whole numbers
 _YEAR_10000_MS: Final = 253_402_300_800_000
 
 
@@ -100,6 +102,11 @@ def _entry(found: dict[str, Any], text: str, now_ms: int) -> Entry:
     kind, *others = kinds
     if others and kind != "value":
         raise BadRequestError(f"it has both {kind} and {others[0]}: remove one")
+    filled = [other for other in others if fields[other] != ""]
+    if filled and fields[kind] in (None, ""):
+        raise BadRequestError(
+            f"value is {shown(fields[kind])}, but {filled[0]} is filled: remove one"
+        )
     # Beside "value", such a field is the user's own.
     notes.update(f"The field {names[o]!r} is left out where there is a value." for o in others)
     _check_type(fields, kind, notes)
@@ -193,6 +200,15 @@ def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
 
 def _key(key: object) -> bytes:
     """The key as bytes. Raises BadRequestError or ValueError."""
+    if isinstance(key, float):
+        with suppress(ValueError):  # NaN and Infinity are refused below
+            number = json_fields.number(key)
+            if abs(number) >= _EXACT_FLOAT_LIMIT:
+                raise BadRequestError(
+                    f"the key {shown(key)} may have been rounded: write it as text"
+                )
+            if number == int(number):
+                key = int(number)
     if isinstance(key, bool) or not isinstance(key, str | int):
         raise BadRequestError(f"the key is neither text nor a whole number: {shown(key)}")
     return str(key).encode()

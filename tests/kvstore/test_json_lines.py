@@ -164,3 +164,32 @@ def test_stream_when_only_a_pending_entry_names_a_consumer_then_the_group_has_it
     stream = parse(f'"stream": {{"entries": [], "groups": [{group}]}}').content
 
     assert isinstance(stream, StreamValue) and stream.groups[0].consumers == {b"c": 5}
+
+
+@pytest.mark.parametrize("blank", ["null", '""'])
+@pytest.mark.parametrize(
+    "filled", ['"hash": {"a": "1"}', '"text": "t"', '"text": "", "base64": "dA=="']
+)
+def test_blank_value_beside_a_filled_field_is_refused(blank: str, filled: str) -> None:
+    with pytest.raises(
+        BadRequestError, match=rf"value is {blank}, but (hash|text|base64) is filled"
+    ):
+        parse(f'"value": {blank}, {filled}')
+
+
+def test_real_value_beside_a_filled_field_and_blank_value_beside_blank_ones_are_stored() -> None:
+    assert parse('"value": 0, "text": "t"').content == b"0"
+    assert parse('"value": "", "text": "", "hash": null').content == b""
+
+
+@pytest.mark.parametrize("key_field", [None, "key"])
+def test_key_that_is_a_float_counts_only_if_it_is_exactly_a_whole_number(
+    key_field: str | None,
+) -> None:
+    def key_of(number: str) -> bytes:
+        return parse_entry(f'{{"key": {number}, "value": 1}}'.encode(), key_field, NOW_MS).key
+
+    assert [*map(key_of, ("1001.0", "1e3", "-2.0"))] == [b"1001", b"1000", b"-2"]
+    for number in ("1.5", "1.00000000000000000001", "9007199254740993.0", "1e30", "1e999", "NaN"):
+        with pytest.raises(BadRequestError):
+            key_of(number)
