@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from kvstore import manual
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 from kvstore.client.login import Login
@@ -108,7 +109,7 @@ class PastState:
             partial.replace(path)
             sync_directory(path.parent)
         except _ERRORS as error:
-            raise self._failed(error) from error
+            raise self._failed(error, replay.certain_ms) from error
         finally:
             partial.unlink(missing_ok=True)
         if self._base.path and replay.largest is None:
@@ -125,7 +126,7 @@ class PastState:
             header, store = self._base.load()
             replay(header, store)
         except _ERRORS as error:
-            raise self._failed(error) from error
+            raise self._failed(error, replay.certain_ms) from error
         _tell(replay, report)
         return store
 
@@ -135,11 +136,16 @@ class PastState:
 
         return Replay(self._past, self._base, self.unix_ms, tell)
 
-    def _failed(self, error: Exception) -> ManagerError:
+    def _failed(self, error: Exception, certain_ms: int = 0) -> ManagerError:
         if isinstance(error, UnconfirmedError):
+            latest = "These files alone confirm no write since the last backup before that moment"
+            with suppress(OSError):
+                if self._past.base_of(certain_ms):
+                    latest = f"The latest moment that these files alone can restore: --at '{shown(certain_ms)}'"
             return ManagerError(
                 f"{error}.\n{self._unconfirmed}.\nOr name the data directories of more nodes too: "
-                "--from DIR,DIR"
+                f"--from DIR,DIR\n{latest}.\nIf the other nodes are gone for good, save all that this "
+                f"disk has: see {manual.LOST_QUORUM}"
             )
         if isinstance(error, GapError):
             return ManagerError(str(error))

@@ -153,6 +153,7 @@ class Replay:
         self._progress = progress
         self.largest: PastWrite | None = None  # the latest large deletion that the state has
         self.next: PastWrite | None = None  # the first write that it has no more
+        self.certain_ms = 0  # the latest moment met that needs no confirmation; 0: none
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
         """Apply the log to the base. Raises GapError, ValueError, NewerProgramNeededError, OSError."""
@@ -161,6 +162,8 @@ class Replay:
             for at, entry in enumerate(entries):
                 joined = store.parts.joined(entry, restamped)
                 moment_ms = _moment_of(joined, store)
+                if store.applied_index <= self._past.committed_index:
+                    self.certain_ms = moment_ms - 1
                 if moment_ms > self._unix_ms:
                     self._check_committed(header, store.applied_index)
                     self._note_next(entries[at:], store)

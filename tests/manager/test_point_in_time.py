@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from kvstore.manager.nodes import LocalNodes
 from kvstore.manager.point_in_time import PastState
 from kvstore.manager.reports import ManagerError, silent
 from kvstore.state.snapshots import load_copy
+from tests.kvstore.test_past import write_backup
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.left_members import AHEAD_MS, entries, second, write_member
 
@@ -225,6 +227,23 @@ def test_restore_when_one_log_is_at_hand_then_it_must_match_the_primarys(
 
     assert outcome in "".join(capsys.readouterr())
     assert (status == 0) == path.exists() == ((term, index) == (1, 30))
+
+
+@pytest.mark.parametrize("at", [28, 40])
+def test_restore_when_all_nodes_are_dead_then_names_the_latest_moment_that_works(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, at: int
+) -> None:
+    write_member(tmp_path, "a", entries(1, 30))
+    write_backup(tmp_path, 25)
+    (tmp_path / "backups" / "kv-25-c.backup").rename(tmp_path / "a" / "state.db")
+    monkeypatch.setattr(past_queries, "_status", Mock(side_effect=ManagerError("no node answers")))
+    files = "--from", tmp_path / "a", "--to", tmp_path / "then.kv"
+
+    assert restore("--at", shown(second(at)), *files) == 1
+
+    said, latest = capsys.readouterr().err, shown(second(26) - 1)
+    assert f"--at '{latest}'" in said and "Lost quorum" in said
+    assert restore("--at", latest, *files) == 0
 
 
 @pytest.mark.cluster
