@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from prompt_toolkit.application import create_app_session
@@ -950,3 +951,24 @@ def test_load_when_a_key_comes_twice_then_the_last_line_wins(cluster: FakeCluste
     load(*({"key": "k", "value": number} for number in range(5)))
 
     assert value(cluster, "k") == 4
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        b"e\x1b[31m",
+        b"\xff\xc3",
+        bytes(range(256)),
+        rb"\u0041\f",
+        b'"quoted"',
+        "\x9b\u202e😀".encode(),
+    ],
+)
+def test_key_that_the_prompt_prints_can_be_pasted(key: bytes) -> None:
+    printed = prompt._answer(
+        Mock(execute=lambda _: [key], client=Mock(last_node="")), [b"keys", b"*"]
+    )
+    (quoted,) = re.findall(r'".*"', printed)
+
+    assert parse_line(f"GET {quoted}") == [b"GET", key]
+    assert parse_line(r'GET "\uD83D\ude00\xff"')[1] == "😀".encode() + b"\xff"

@@ -119,7 +119,8 @@ def _answer(person: _Person, argv: Argv) -> str:
     started_s = time.monotonic()
     try:
         with _sign_of_life():
-            shown = escaped(show(person.execute(argv)))
+            reply = person.execute(argv)
+            shown = escaped(show(_as_keys(reply) if argv[0].upper() in _LISTS_KEYS else reply))
     except KVError as error:
         shown = "\n  ".join([_red(show(error)), *map(escaped, _advice(argv, error))])
     except KeyboardInterrupt:
@@ -355,6 +356,14 @@ def _stored(value: str) -> bytes:
 
 # Blanks outside of strings. The group keeps the strings.
 _BLANKS_IN_JSON: Final = re.compile(r'("(?:[^"\\]|\\.)*")|\s+')
+_LISTS_KEYS: Final = frozenset((b"KEYS", b"SCAN", b"RANDOMKEY"))
+
+
+def _as_keys(reply: Reply) -> Reply:
+    """A reply of keys, so that ``show`` keeps the quotes of a key that looks like a JSON string."""
+    if isinstance(reply, bytes) and isinstance(json_or_text(reply), str):
+        return text_or_json_bytes(reply.decode("utf-8", "surrogateescape"))
+    return [*map(_as_keys, reply)] if isinstance(reply, list) else reply
 
 
 def show(reply: Reply) -> str:

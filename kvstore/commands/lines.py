@@ -69,6 +69,10 @@ _WORD = re.compile(_QUOTED + rb'|[^\s"]\S*+', re.DOTALL)
 TYPED_WORD: Final = re.compile(
     _QUOTED + rb"""|'((?:\\'|[^'])*+)'(?=\s|\Z)|[^\s"']\S*+""", re.DOTALL
 )
+# The prompt prints text as JSON, so it reads JSON's escapes too: a surrogate pair, a character, a form feed.
+_JSON_ESCAPE: Final = re.compile(
+    rb"(\\u(?i:d[89ab][0-9a-f]{2})\\u(?i:d[c-f][0-9a-f]{2})|\\u[0-9a-fA-F]{4}|\\f)|\\.", re.DOTALL
+)
 # The characters that a JSON document can begin with. A glob like [a-c]* or a key like {tag}x does
 # not begin like this, or does not end as one.
 _DOCUMENT_START = re.compile(rb'\{\s*+["}]|\[\s*+["\[{\]0-9tfn-]')
@@ -150,7 +154,7 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
             # not be linear.
             may_hold_documents = document_end is not None
             end = document_end or end
-        argv.append(_meant(word) if word.lastindex else line[at:end])
+        argv.append(_meant(word, is_typed) if word.lastindex else line[at:end])
         at = end
         if len(argv) == 1:
             words_before_rest = _WORDS_BEFORE_REST.get(argv[0].upper())
@@ -162,9 +166,20 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
     return argv
 
 
-def _meant(word: re.Match[bytes]) -> bytes:
+def _meant(word: re.Match[bytes], is_typed: bool) -> bytes:
     """The text of a word in quotes. In single ones only these can be escaped, as in Redis."""
-    return word[2].replace(rb"\'", b"'") if word.lastindex == 2 else unescape(word[1])
+    if word.lastindex == 2:
+        return word[2].replace(rb"\'", b"'")
+    return unescape(_JSON_ESCAPE.sub(_as_hex_escapes, word[1]) if is_typed else word[1])
+
+
+def _as_hex_escapes(escape: re.Match[bytes]) -> bytes:
+    """An escape that only JSON has, as those of its bytes. Any other stays as it is."""
+    if not escape[1]:
+        return escape[0]
+    char = json.loads(b'"%s"' % escape[1])
+    errors = "surrogateescape" if "\udc80" <= char <= "\udcff" else "surrogatepass"
+    return b"".join(b"\\x%02x" % byte for byte in char.encode("utf-8", errors))
 
 
 def _document_end(line: bytes, at: int) -> int | None:
