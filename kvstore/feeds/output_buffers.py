@@ -331,11 +331,13 @@ class Outbox:
         replies: WaitingReplies,
         limit: Callable[[], BufferLimit | None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
+        address: str = "",
     ) -> None:
         """``limit`` returns the client's present limit, or None for the default. It must not wait."""
         self._sock = sock
         self._replies = replies
         self._limit = limit
+        self._address = address  # of the client, for the log
         self._clock = clock
         # Guards the fields below, and every use of the socket but for that by ``client-slow``.
         self._lock = threading.Lock()
@@ -363,7 +365,8 @@ class Outbox:
                 self._enforce_limit_locked()
 
     def _enforce_limit_locked(self) -> None:
-        limit = self._limit() or BufferLimit(PUSHES_WAITING_BYTES_MAX)
+        configured = self._limit()
+        limit = configured or BufferLimit(PUSHES_WAITING_BYTES_MAX)
         is_over = 0 < limit.hard_bytes < self._waiting_bytes
         if not 0 < limit.soft_bytes < self._waiting_bytes:
             self._over_soft_limit_since_s = None
@@ -372,7 +375,12 @@ class Outbox:
         else:
             is_over |= self._clock() - self._over_soft_limit_since_s > limit.soft_s
         if is_over and not self._is_closed:
-            log.warning("a subscriber that does not read is cut off: too many messages wait")
+            log.warning(
+                "a subscriber that does not read is cut off: %d bytes of messages wait%s, more than %s allows",
+                self._waiting_bytes,
+                self._address and f" for {self._address}",
+                "client-output-buffer-limit" if configured else "the fixed limit",
+            )
             self._close_locked()
 
     def send(self, replies: Encoded, meanwhile: Callable[[], None] = lambda: None) -> None:

@@ -26,7 +26,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore import manual
-from kvstore.errors import KVError
+from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.node.joining import Caller, as_newcomer
 from kvstore.node.kept_log import KeptLog
 from kvstore.node.secret import ProofRule, SecretFile
@@ -196,7 +196,8 @@ class HealthChecks:
         addresses = dict.fromkeys(
             (*(Address(m.host, m.port) for m in others), *self._settings.join)
         )
-        refusal = "no node of its cluster answers"
+        unknown = "the cluster does not know the address of this node"
+        trouble = f"{unknown}: no node of its cluster answers"
         for address in addresses:
             if self._cluster_at(address) != self._node.identity.cluster_id:
                 continue
@@ -204,12 +205,17 @@ class HealthChecks:
             if answer.get("status") == "OK":
                 log.info("the cluster knows the address of this node")
                 return ""
-            refusal = str(answer.get("message"))
+            if answer.get("code") in (NotPrimaryError.code, NoPrimaryError.code):
+                trouble = (
+                    "this node is reporting its address: this clears once it reaches a primary"
+                )
+            elif answer:
+                trouble = f"{unknown}: {answer.get('message')}"
             if answer.get("code") == "BAD_REQUEST":
-                log.error("this node ends: %s", refusal)
+                log.error("this node ends: %s", answer.get("message"))
                 self._end(EXIT_CONFIG)
                 break
-        return f"the cluster does not know the address of this node: {refusal}"
+        return trouble
 
     def _cluster_at(self, address: Address) -> object:
         return (self._caller.ask(address, "STATUS") or {}).get("cluster_id")

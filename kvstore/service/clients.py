@@ -145,7 +145,9 @@ class Client:
     def open_outbox(self) -> None:
         """From now on the client may get pushes. All earlier replies have to be sent."""
         if self.outbox is None:
-            self.outbox = Outbox(self.link.sock, self.service.replies, _pubsub_limit(self))
+            self.outbox = Outbox(
+                self.link.sock, self.service.replies, _pubsub_limit(self), address=self.link.address
+            )
 
     def settle_outbox(self) -> None:
         """When all replies are sent: keep an outbox only if there may be pushes."""

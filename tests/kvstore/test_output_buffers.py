@@ -176,7 +176,7 @@ def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
     now_s, message = 0, bytes(MIB)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        outbox = Outbox(ours, WaitingReplies(), lambda: limit, lambda: now_s)
+        outbox = Outbox(ours, WaitingReplies(), lambda: limit, lambda: now_s, "127.0.0.1:7")
         for _ in range(40):
             outbox.push(message)
         now_s += later_s
@@ -184,6 +184,7 @@ def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
         outbox.close()
 
     assert ("cut off" in caplog.text) is is_cut_off
+    assert ("for 127.0.0.1:7, more than client-output-buffer-limit" in caplog.text) is is_cut_off
 
 
 def test_requests_of_a_client_that_never_reads_then_there_is_room_for_those_of_others() -> None:

@@ -563,6 +563,27 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
     assert not watch._is_said_to_be_removed()
 
 
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        ({"code": "NOT_PRIMARY", "message": "Writes not allowed."}, "once it reaches a primary"),
+        ({"code": "NO_PRIMARY", "message": "no primary"}, "once it reaches a primary"),
+        ({"code": "BUSY", "message": "a change is in progress"}, ": a change is in progress"),
+        (None, ": no node of its cluster answers"),
+    ],
+)
+def test_moved_node_says_why_its_address_is_not_known_yet(
+    answer: dict[str, str] | None, said: str
+) -> None:
+    known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
+    node = Mock(membership=known, is_leader=False, identity=Identity("x", "aa", "a"))
+    caller = Mock(ask=lambda *_: {"cluster_id": "x"}, ask_to_join=lambda *_: answer)
+    watch = HealthChecks(Mock(node=node), Mock(), caller, Mock(), Mock(), Mock())
+    watch._settings = Mock(join=())
+
+    assert watch._tell_address(Mock()).endswith(said)
+
+
 def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_after_a_while(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
