@@ -61,18 +61,20 @@ def get(keys: Keyspace, key: bytes) -> Reply:
 def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
+    # In a logged transaction a look-up deletes an expired key, so every version must make all of them.
+    found: list[Reply] = [*map(keys.get, names)]
     values: list[Reply] = []
     size_bytes = 0  # the reply has a copy for each time that a key is named
-    for key in names:
-        value: Reply = keys.get(key)
+    for value in found:
+        reply = value
         if type(value) is bytes:
             size_bytes += len(value)
         elif isinstance(value, str):  # one key of another type fails no MGET
-            value = as_reply(keys, value) if type_of(value) is LONG_STRING else None
-            size_bytes += reply_size_bytes(value)
+            reply = as_reply(keys, value) if type_of(value) is LONG_STRING else None
+            size_bytes += reply_size_bytes(reply)
         if size_bytes > VALUE_BYTES_MAX:
             raise TooLargeError(f"the values of one MGET may have {VALUE_BYTES_MAX} bytes at most")
-        values.append(value)
+        values.append(reply)
     misses = values.count(None)
     keys.moment.misses += misses
     keys.moment.hits += len(values) - misses

@@ -172,3 +172,29 @@ def test_delconsumer_leaves_no_row_of_its_entries(claim: str) -> None:
     ]
     assert write(store, *_words("XGROUP DELCONSUMER s g d")) == 200
     assert {name[:1] for name in Stream(store.keys, b"s").groups.names()} == {b"g", b"n"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "MGET long long long gone",
+        "SINTERCARD 3 set missing gone LIMIT 1",
+        "ZINTERCARD 3 set missing gone LIMIT 1",
+        "LCS missing gone",
+        "BITOP AND to missing gone",
+        "SORT set BY go* LIMIT 0 0",
+        "KEYS g*",
+    ],
+)
+def test_command_that_ends_early_in_a_logged_transaction_still_expires_all_its_keys(
+    line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Version 0.6.0 does, and both must reach the same state."""
+    monkeypatch.setattr(strings, "VALUE_BYTES_MAX", 250_000)
+    store = new_store()
+    write(store, b"SET", b"long", bytes(100_000))
+    write_lines(store, "SADD set ne", "SET gone 1 PX 1")
+
+    write(store, *encode_exec([(PLAIN, _words(line))]), stamp_ms=NOW + 10)
+
+    assert sorted(store.databases[0]) == [b"long", b"set"]
