@@ -8,6 +8,7 @@ it only if no group refers to it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Final
 
 from kvstore.data.consumer_groups import all_groups
@@ -15,6 +16,7 @@ from kvstore.data.stream_ids import ID_MAX
 from kvstore.data.stream_state import Stream
 
 POLICIES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
+_BATCH_MAX: Final = 1024  # entries that are looked up together
 
 
 class References:
@@ -31,11 +33,17 @@ class References:
         pending = {each.id for group in self._groups for each in group.find_all(numbers)}
         return pending.union(number for number in numbers if number > self._read_id)
 
-    def acknowledged(self, last_id: int) -> Iterator[int]:
-        """The ids of the entries up to ``last_id`` to which no group refers, the oldest first."""
-        for number, _ in self._stream.entries.between(0, min(last_id, self._read_id)):
-            if not any(group.find(number) for group in self._groups):
-                yield number
+    def acknowledged(self, last_id: int, limit: int | None) -> Iterator[int]:
+        """The ids of the entries up to ``last_id`` to which no group refers, the oldest first.
+
+        Only the first ``limit`` entries of the stream are examined.
+        """
+        entries = islice(self._stream.entries.between(0, min(last_id, self._read_id)), limit)
+        size = 1
+        while numbers := [number for number, _ in islice(entries, size)]:
+            referenced = self.among(numbers)
+            yield from (number for number in numbers if number not in referenced)
+            size = min(2 * size, _BATCH_MAX)
 
     def remove(self, numbers: Iterable[int]) -> int:
         """Acknowledge these ids in all groups. Returns how many pending entries that removed."""

@@ -59,6 +59,13 @@ class Trimming:
         return self.count_max is not None or self.first_id is not None
 
     @property
+    def examined_max(self) -> int | None:
+        """How many entries one command may examine, and so remove; None: all."""
+        if not self.is_approximate:
+            return None
+        return _TRIMMED_MAX if self.limit is None else self.limit or None
+
+    @property
     def level(self) -> int:
         """The level at which all members know these options."""
         return BLOCKS_LEVEL if self.policy is None else STREAM_CLAIMS_LEVEL
@@ -196,10 +203,7 @@ def _trim(keys: Keyspace, stream: Stream, trimming: Trimming) -> int:
         count = entries.count_before(trimming.first_id)
     else:
         count = len(entries) - (trimming.count_max or 0)
-    if trimming.is_approximate:
-        limit = _TRIMMED_MAX if trimming.limit is None else trimming.limit
-        count = min(count, limit) if limit else count
-    count = max(count, 0)
+    count = max(min(count, trimming.examined_max or count), 0)
     if count and trimming.policy in (b"DELREF", b"ACKED"):
         numbers = _trim_with_policy(stream, trimming, count)
         keys.changes.note_trimmed(numbers)
@@ -216,7 +220,7 @@ def _trim_with_policy(stream: Stream, trimming: Trimming, count: int) -> list[in
     references = References(stream)
     last_id = ID_MAX if trimming.first_id is None else trimming.first_id - 1
     if trimming.policy == b"ACKED":
-        numbers = [*islice(references.acknowledged(last_id), count)]
+        numbers = [*islice(references.acknowledged(last_id, trimming.examined_max), count)]
     else:
         numbers = [number for number, _ in islice(stream.entries.between(0, last_id), count)]
         references.remove(numbers)

@@ -193,3 +193,25 @@ def test_claim_that_is_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluster) 
     assert (entry_id, deliveries) == (b"1-0", 1)
     assert idle_ms >= 500
     trio.in_step()
+
+
+@pytest.mark.parametrize(
+    ("line", "length"),
+    [
+        ("XTRIM s MAXLEN ~ 0 LIMIT 2 ACKED", 4),
+        ("XTRIM s MINID ~ 9 LIMIT 2 ACKED", 4),
+        ("XADD s ACKED MAXLEN ~ 0 5 f v", 5),
+        ("XTRIM s MAXLEN ~ 0 LIMIT 3 ACKED", 3),
+        ("XTRIM s MAXLEN ~ 0 LIMIT 0 ACKED", 3),
+        ("XTRIM s MAXLEN 0 ACKED", 3),
+    ],
+)
+def test_approximate_trimming_counts_pending_entries_against_its_limit(
+    store: KeyValueStore, line: str, length: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.data.streams._TRIMMED_MAX", 2)
+    _do(store, "XACK s g 3")
+
+    _do(store, line)
+
+    assert read_one(store, [b"XLEN", b"s"], NOW) == length
