@@ -1,9 +1,8 @@
 """Users, and what each may do. These are Redis' access control lists (ACL).
 
 A ``User`` is a value, made of rules such as ``on >secret ~cached:* +@read -keys``. Its ``text`` says
-the same in one order of its own, with hashes in place of passwords. That is what the log and the
-state hold, so a node needs no table of commands to store a user, and nodes of two versions store the
-same.
+the same in one order of its own, with hashes in place of passwords. The log and the state hold its
+``stored_text``, which means the same to nodes of all versions (``kvstore/access/stored_rules.py``).
 
 Rule 1: what no rule allows is forbidden.
 Rule 2: among the rules for commands the last one that speaks of a command decides.
@@ -21,12 +20,13 @@ import hashlib
 import hmac
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, Literal, NamedTuple
 
 from kvstore.access.command_rules import allowed_by, is_allowed, is_newer, parse_rule, simplified
+from kvstore.access.stored_rules import from_stored, to_stored
 from kvstore.commands import registry
 from kvstore.data.sort import sort_options
 from kvstore.data.strings import set_reads
@@ -92,7 +92,7 @@ def _channels_of(command: Command, argv: Argv) -> Sequence[bytes]:
 
 @dataclass(frozen=True)
 class User:
-    """What a user may do. Made by ``new_user`` and ``with_rules``, or from a ``text``."""
+    """What a user may do. Made by ``new_user`` and ``with_rules``, or from a ``stored_text``."""
 
     name: str
     is_on: bool = False
@@ -211,7 +211,7 @@ class User:
 
     @property
     def level(self) -> int:
-        """The cluster level from which all members understand ``text``."""
+        """The cluster level from which all members understand ``stored_text``."""
         if any(is_newer(rule) for each in (self, *self.selectors) for rule in each.command_rules):
             return NEWER_RULES_LEVEL
         return SELECTORS_LEVEL if self.selectors else USERS_LEVEL
@@ -236,17 +236,30 @@ class User:
     @property
     def text(self) -> str:
         """The rules that make this user of a new one. ACL LIST shows them."""
+        return self._text_with(self.rights_text(list))
+
+    @property
+    def stored_text(self) -> str:
+        """The same for the state. ``from_text`` reads it."""
+        return self._text_with(self.rights)
+
+    def _text_with(self, rights: str) -> str:
         hashes = [f"#{password}" for password in self.passwords]
-        return " ".join([*self.flags, *hashes, self.rights])
+        return " ".join([*self.flags, *hashes, rights])
 
     @cached_property
     def rights(self) -> str:
-        """The part of ``text`` that says what it may do. It has no hashes of passwords."""
+        """The part of ``stored_text`` that says what it may do. It has no hashes of passwords."""
+        return self.rights_text(to_stored)
+
+    def rights_text(self, convert: Callable[[Sequence[str]], list[str]]) -> str:
+        """The rules for keys, channels, commands and selectors. ``convert`` gets those for commands."""
         channels = (
             [self.channels_text] if b"*" in self.channels else ["resetchannels", self.channels_text]
         )
-        selectors = [f"({each.rights})" for each in self.selectors]
-        return " ".join(filter(None, [self.keys_text, *channels, *self.command_rules, *selectors]))
+        selectors = [f"({each.rights_text(convert)})" for each in self.selectors]
+        commands = convert(self.command_rules)
+        return " ".join(filter(None, [self.keys_text, *channels, *commands, *selectors]))
 
 
 _NEARNESS: Final = ("command", "key", "channel")
@@ -283,8 +296,8 @@ _EMPTY_SUBCOMMAND: Final = re.compile(rb"((?:^| )[-+][\w@-]+)\|(?= |\)?$)")
 
 
 def from_text(name: str, text: str) -> User:
-    """The user with this ``text``. A rule that this version does not know allows nothing here."""
-    builder = _Builder(User(name))
+    """The user with this ``stored_text``. A rule that this version does not know allows nothing here."""
+    builder = _Builder(User(name), is_stored=True)
     for rule in _joined(word_of(text).split(b" ")):
         try:
             # Versions up to 0.6.0 took "+client|" for "+client", and stored it.
@@ -342,7 +355,8 @@ _HASH: Final = re.compile(r"[0-9a-f]{64}")
 class _Builder:
     """A user while rules are applied. The cost of a rule does not depend on the rules before it."""
 
-    def __init__(self, user: User) -> None:
+    def __init__(self, user: User, *, is_stored: bool = False) -> None:
+        self._is_stored = is_stored  # whether the rules come from the state
         self._load(user)
 
     def _load(self, user: User) -> None:
@@ -360,6 +374,7 @@ class _Builder:
 
     def build(self) -> User:
         keys = {b"*": "RW"} if self._keys.get(b"*") == "RW" else self._keys
+        rules = [*self._command_rules.values()]
         return User(
             self._name,
             self._is_on,
@@ -367,7 +382,7 @@ class _Builder:
             tuple(self._passwords),
             tuple((uses, pattern) for pattern, uses in keys.items()),
             tuple(self._channels),
-            simplified([*self._command_rules.values()]),
+            simplified(from_stored(rules) if self._is_stored else rules),
             tuple(self._selectors),
         )
 
@@ -384,8 +399,8 @@ class _Builder:
             case b"+" | b"-":
                 self._add_command_rule(rule)
             case b"(":
-                self._selectors.append(_selector(rule))
-                self.added_bytes["selectors"] += len(self._selectors[-1].rights) + 3
+                self._selectors.append(_selector(rule, is_stored=self._is_stored))
+                self.added_bytes["selectors"] += len(self._selectors[-1].rights_text(list)) + 3
             case _:
                 self._apply_keyword(rule.lower())
 
@@ -502,9 +517,9 @@ _SELECTOR_SIGNS: Final = (b"~", b"%", b"&", b"+", b"-")
 _SELECTOR_WORDS: Final = frozenset((*_ALIASES, b"resetkeys", b"resetchannels", b"alldbs"))
 
 
-def _selector(rule: bytes) -> User:
+def _selector(rule: bytes, *, is_stored: bool) -> User:
     """What a rule such as ``(%R~config:* +get)`` allows."""
-    builder = _Builder(NOBODY)
+    builder = _Builder(NOBODY, is_stored=is_stored)
     for word in rule[1:-1].split():
         keyword = word.lower()
         is_known = (

@@ -77,7 +77,7 @@ def _change(client: Client, name: bytes, change: Callable[[User | None], User | 
         level = service.store.agreement.level
         if level < new.level:
             raise NotYetKnownError.at(level, new.level)
-        return word_of(new.text)
+        return word_of(new.stored_text)
 
     if not service.proposals.change_text(USER + name, USERS_LEVEL, change_text):
         return False

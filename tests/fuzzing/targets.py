@@ -35,6 +35,7 @@ from pathlib import Path
 from typing import ClassVar, Final, Self, cast
 
 from kvstore.access.access import GUESS_WAIT_S_MAX
+from kvstore.access.command_rules import allowed_by
 from kvstore.access.users import from_text, new_user, with_rules
 from kvstore.commands.dispatch import check
 from kvstore.commands.lines import encode_line, line_value
@@ -614,8 +615,10 @@ class Rules(Target):
             user = with_rules(new_user("ann"), data.split())
         except KVError:
             return
-        again = from_text("ann", user.text)
-        assert again == user, (user.text, again.text)
+        again = from_text("ann", user.stored_text)
+        if user.stored_text == user.text:  # else added rules may replace others that mean the same
+            assert again == user, (user.text, again.text)
+        assert allowed_by(again.command_rules) == allowed_by(user.command_rules), user.text
         for argv in ([b"GET", b"a:1"], [b"SET", b"b:1", b"x"], [b"CONFIG", b"GET", b"x"]):
             assert again.denial(check(argv), argv) == user.denial(check(argv), argv)
 

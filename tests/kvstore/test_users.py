@@ -66,7 +66,7 @@ def denial(who: User, request: str) -> Denial | None:
 )
 def test_rules_when_applied_then_make_the_text_of_redis(rules: str, text: str):
     assert user(rules).text == text
-    assert from_text("ann", text) == user(rules)
+    assert from_text("ann", user(rules).stored_text) == user(rules)
 
 
 @pytest.mark.parametrize(
@@ -366,3 +366,49 @@ def test_request_when_it_copies_all_keys_then_a_user_needs_the_right_to_read_the
 def test_client_command_when_it_stops_others_then_it_is_for_operators() -> None:
     for request_ in ("CLIENT PAUSE 1", "CLIENT UNPAUSE", "CLIENT UNBLOCK 1", "CLIENT KILL ID 1"):
         assert denial(user("+@all -@dangerous"), request_) is not None
+
+
+@pytest.mark.parametrize(
+    ("stored", "request_", "is_allowed"),
+    [
+        ("-@all +set +@keyspace", "DELEX k", True),
+        ("-@all +@string", "DELEX k", False),
+        ("+@all -@keyspace", "DELEX k", False),
+        ("+@all -@string", "DELEX k", True),
+        ("-@all +@string +delex|k", "DELEX k", True),
+        ("-@all +@string +delex|k", "DELEX other", False),
+        ("-@all (~* -@all +@keyspace)", "DELEX k", True),
+        ("-@all (~* -@all +@string)", "DELEX k", False),
+        ("-@all +@read", "MEMORY STATS", True),
+        ("-@all +@read", "OBJECT HELP", True),
+        ("+@all -@read", "MEMORY DOCTOR", False),
+    ],
+)
+def test_user_that_0_6_stored_keeps_its_permissions_even_after_a_change(
+    stored: str, request_: str, is_allowed: bool
+) -> None:
+    ann = from_text("ann", f"on ~* {stored}")
+    changed = from_text("ann", with_rules(ann, [b"+ping"]).stored_text)
+
+    for each in (ann, changed, from_text("", ann.rights)):
+        assert (denial(each, request_) is None) is is_allowed
+
+
+@pytest.mark.parametrize(
+    ("rules", "added"),
+    [
+        ("-@all +@string", " +delex"),
+        ("-@all +@keyspace", " -delex"),
+        ("+@all -@keyspace", " +delex"),
+        ("-@all +@string -delex", ""),
+        ("-@all +get", ""),
+    ],
+)
+def test_stored_text_names_delex_where_0_6_would_read_it_differently(
+    rules: str, added: str
+) -> None:
+    ann = user(rules)
+
+    assert ann.text == f"off resetchannels {rules}"
+    assert ann.stored_text == ann.text + added
+    assert from_text("ann", ann.stored_text) == ann
