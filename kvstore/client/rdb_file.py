@@ -4,6 +4,11 @@
 
 Valkey does so too. From version 9 on its files begin with VALKEY080, and some codes mean other things there.
 
+Files of this store have the format of Redis 7.0, in which hash fields can't expire. An auxiliary field before
+such a hash has their expiry. Redis and Valkey skip it.
+
+    kvstore-field-expiry | the key, and for each field that expires: its name, 8 bytes of Unix time in ms
+
 The file is mapped into memory, and read from its beginning to its end. So it may be larger than the
 memory. Only one value at a time has to fit.
 """
@@ -22,13 +27,16 @@ from kvstore.data.crc64 import crc64
 from kvstore.data.rdb import (
     ABOUT_KEY,
     Content,
+    ExpiringHashValue,
     ForeignTypeError,
+    HashValue,
     RdbError,
     Reader,
     UnknownTypeError,
     read_value,
     skip_about_key,
     skip_module,
+    write_string,
 )
 from kvstore.protocol.arguments import printable
 
@@ -47,6 +55,7 @@ _FIRST_OPCODE: Final = 200
 _TEMPLATE, _SLOT, _FUNCTIONS, _MODULE, _IDLE, _FREQUENCY = 242, 244, 245, 247, 248, 249
 _FIELD, _SIZES, EXPIRES_MS, _EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
 _SLOTS_COMING: Final = ABOUT_KEY  # what it means in a file of Valkey
+_FIELD_EXPIRY: Final = b"kvstore-field-expiry"
 
 
 class LibraryCode(NamedTuple):
@@ -95,6 +104,29 @@ def saved_s(data: mmap) -> int:
     return 0
 
 
+def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
+    """The auxiliary field that has the expiry of a hash's fields. The hash must be the next key."""
+    ends = (
+        write_string(name) + end_ms.to_bytes(8, "little") for name, _, end_ms in fields if end_ms
+    )
+    value = write_string(key) + b"".join(ends)
+    return bytes((_FIELD,)) + write_string(_FIELD_EXPIRY) + write_string(value)
+
+
+def _with_field_expiry(key: bytes, fields: HashValue, data: bytes) -> Content:
+    """A hash with the expiry from an auxiliary field, if that is about it. Raises ValueError."""
+    reader, ends_ms = Reader(data, sys.maxsize), {}
+    try:
+        if reader.string() != key:  # a tool has removed the key that it was about
+            return fields
+        while reader.at < len(data):
+            name = reader.string()
+            ends_ms[name] = reader.number(8)
+    except IndexError:
+        raise ValueError("the expiry of hash fields is incomplete") from None
+    return ExpiringHashValue((name, value, ends_ms.get(name, 0)) for name, value in fields)
+
+
 def records(data: mmap, start: int, database: int) -> Iterator[Record]:
     """The keys from the end of another one on, or of the file. Raises RdbError."""
     return _File(data).records(start, database)
@@ -112,6 +144,7 @@ class _File:
         self._last_type = 22 if self._is_of_valkey else 255 if is_new else 28
         # The first and the last of each range of slots that were on their way to the server.
         self._slots_coming: list[tuple[int, int]] = []
+        self._field_expiry = b""  # of the next key
 
     def records(self, start: int, database: int) -> Iterator[Record]:
         reader, number, expires_ms, key = self._reader, 0, 0, b""
@@ -120,13 +153,14 @@ class _File:
                 if code < _FIRST_OPCODE and reader.at <= start:
                     # What stands before the first key is about all of them. It is known now.
                     reader.at, number, expires_ms = start, database, 0
+                    self._field_expiry = b""
                 elif code < _FIRST_OPCODE:
                     key = reader.string()
                     content = self._content(code, key)
                     dropped = frozenset(reader.dropped)
                     reader.dropped.clear()
                     yield Record(reader.at, number, key, content, expires_ms, dropped)
-                    expires_ms = 0
+                    expires_ms, self._field_expiry = 0, b""
                 elif code == DATABASE:
                     number = reader.length()
                 elif code == EXPIRES_MS:
@@ -160,6 +194,8 @@ class _File:
             return str(error)
         if self._slots_coming and self._is_coming(key):
             return "its slot was on its way from another shard, whose file has it"
+        if self._field_expiry and isinstance(content, HashValue):
+            content = _with_field_expiry(key, content, self._field_expiry)
         is_empty = isinstance(content, list) and not content
         return "it is empty, as old versions of Redis left some" if is_empty else content
 
@@ -172,7 +208,9 @@ class _File:
         if code == _FREQUENCY:
             reader.take(1)
         elif code == _FIELD:
-            reader.strings(2)
+            name, value = reader.strings(2)
+            if name == _FIELD_EXPIRY:
+                self._field_expiry = value
         elif code == _MODULE:
             reader.length()
             skip_module(reader)

@@ -263,7 +263,8 @@ class Replicas:
             replica.was_warned_of = True
             log.warning(
                 "hash fields lose their expiry in the copy for replica=%s:%d, which may be Redis "
-                "7.0: to keep it, use a replica with Redis 8 or Valkey 9, or the file of BGSAVE",
+                "7.0: to keep it, use a replica with Redis 8 or Valkey 9. An import of the copy into "
+                "this store keeps it too",
                 *(replica.host, replica.port),
             )
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.feeds.whole_copies import CopyError, redis_file
-from kvstore.state.rdb_snapshot import PLAIN_HEADER, Dialect
+from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
 from raft.disk import sync, sync_directory
@@ -58,7 +58,7 @@ class Saves:
         self.last_s = int(time.time())
         self.took_s = -1  # to write the newest one
         self.count = 0
-        self._needs_redis_7_4 = False  # to load the newest one
+        self._has_field_expiry = False  # when the newest one was written
         self.trouble = ""  # why the last attempt has failed
         # After so many seconds with so many changes a file is due, as CONFIG SET save has it.
         self.points: tuple[tuple[int, int], ...] = ()
@@ -129,23 +129,27 @@ class Saves:
         """Returns the revision that is in it."""
         reader = self._open_snapshot()
         try:
-            with redis_file(reader, self._directory, Dialect.REDIS_7_4) as path:
+            with redis_file(reader, self._directory, Dialect.REDIS_7_0) as path:
                 with path.open("rb") as file:
                     sync(file.fileno())
-                    self._note_header(file.read(len(PLAIN_HEADER)))
                 path.replace(self._directory / FILE_NAME)
                 sync_directory(self._directory)
+            self._warn_of_field_expiry()
             return reader.header.revision
         finally:
             reader.close()
 
-    def _note_header(self, header: bytes) -> None:
-        """Warn when the file begins to need a newer Redis."""
-        before, self._needs_redis_7_4 = self._needs_redis_7_4, header != PLAIN_HEADER
-        if self._needs_redis_7_4 and not before:
+    def _warn_of_field_expiry(self) -> None:
+        """Warn when the file begins to have expiry that Redis would not restore."""
+        before = self._has_field_expiry
+        with self._machine.lock:
+            databases = self._machine.store.databases
+            self._has_field_expiry = any(keys.expiring_hashes_count for keys in databases)
+        if self._has_field_expiry and not before:
             log.warning(
-                "%s has hash fields that expire, so only Redis 7.4 or later can load it: for an "
-                "older Redis or for Valkey, fetch a file without their expiry by redis-cli --rdb",
+                "%s has hash fields that expire: an import into this store restores their expiry, but "
+                "Redis and Valkey load them without it. To keep it there, use a replica with Redis 8 "
+                "or Valkey 9",
                 FILE_NAME,
             )
 

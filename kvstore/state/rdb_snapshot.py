@@ -7,7 +7,8 @@ the other, and holds no more than one value at a time.
     value | end, no checksum
 
 Redis 7.0 reads the file, and so does all that came later, unless a field of a hash expires. Then the
-``Dialect`` decides: the file is one for Redis 7.4 or Valkey 9, or it lacks the expiry.
+``Dialect`` decides: the file is one for Redis 7.4 or Valkey 9, or it has the expiry in auxiliary fields that
+only this store reads (``kvstore/client/rdb_file.py``).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.client.rdb_file import DATABASE, END, EXPIRES_MS, MAGIC
+from kvstore.client.rdb_file import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
 from kvstore.data.blocks import Blocks, is_pointer, keys_behind
 from kvstore.data.changes import KeyRow
 from kvstore.data.contents import read_content
@@ -56,13 +57,13 @@ _ROOT: Final = Path(__file__).resolve().parents[2]
 class Dialect(StrEnum):
     """Who has to be able to read a file. They differ only in the expiry of hash fields."""
 
-    REDIS_7_0 = "redis-7.0"  # has none
+    REDIS_7_0 = "redis-7.0"  # has it in auxiliary fields, which Redis and Valkey skip
     REDIS_7_4 = "redis-7.4"
     VALKEY_9 = "valkey-9"
 
 
 # How a file begins, and how it does if it has fields that expire. All have the same length.
-PLAIN_HEADER: Final = MAGIC + b"%03d" % VERSION
+_PLAIN_HEADER: Final = MAGIC + b"%03d" % VERSION
 _EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: MAGIC + b"012", Dialect.VALKEY_9: b"VALKEY080"}
 
 
@@ -92,7 +93,7 @@ def write_file(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0
     ):
         state_rows.check_format(connection, state, state_rows.TAKE_ANOTHER)
         saved = _Saved(connection, state, dialect)
-        file.write(PLAIN_HEADER)
+        file.write(_PLAIN_HEADER)
         databases = state_rows.key_rows(connection)
         for name, _, _, text in databases.get(SYSTEM_ROWS, ()):  # the cluster's own texts
             if name == LIBRARIES:
@@ -138,7 +139,8 @@ class _Saved:
         content = value if isinstance(value, bytes) else self._content(value)
         if isinstance(content, list) and not content:  # all fields of a hash have expired
             return ()
-        if self._dialect is Dialect.REDIS_7_0:
+        if self._dialect is Dialect.REDIS_7_0 and isinstance(content, ExpiringHashValue):
+            expiry = field_expiry_record(key, content) + expiry
             content = for_redis_7(content)
         self.has_field_expiry |= isinstance(content, ExpiringHashValue)
         is_valkey = self._dialect is Dialect.VALKEY_9

@@ -31,8 +31,8 @@ def test_field_expiry_is_saved_and_replicated(
         here.hset("h", mapping={"copied": 1, "streamed": 2, "lasting": 3})
         here.hpexpireat("h", _END_MS, "copied")
         here.save()
-        assert (node.directory / "dump.rdb").read_bytes().startswith(b"REDIS0012")
-        node.await_output("only Redis 7.4 or later can load it")
+        assert (node.directory / "dump.rdb").read_bytes().startswith(b"REDIS0010")
+        node.await_output("Redis and Valkey load them without it")
 
         with running(program, tmp_path) as other:
             there: Any = redis.Redis(port=other.address.port)

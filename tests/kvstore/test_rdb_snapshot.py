@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.client.rdb_file import LibraryCode, Record, records
-from kvstore.data.rdb import HashValue, ListValue, SetValue, in_order
+from kvstore.data.rdb import ExpiringHashValue, HashValue, ListValue, SetValue, in_order
 from kvstore.state import rdb_snapshot
 from kvstore.state.libraries import Library, encode_libraries
 from kvstore.state.rdb_snapshot import Dialect
@@ -104,8 +104,11 @@ def test_values_in_blocks_come_whole(store: KeyValueStore, db: StateDb, tmp_path
     assert found[b"string"] == b"0123456789" * 10
     assert found[b"list"] == ListValue(numbers)
     assert in_order(SetValue(numbers)) == in_order(found[b"set"])  # type: ignore[arg-type]
-    pairs = HashValue(zip(numbers[::2], numbers[1::2], strict=True))
-    assert in_order(found[b"hash"]) == in_order(pairs)  # type: ignore[arg-type]
+    fields = found[b"hash"]
+    assert isinstance(fields, ExpiringHashValue)
+    assert {name: value for name, value, _ in fields} == dict(
+        zip(numbers[::2], numbers[1::2], strict=True)
+    )
 
 
 def test_libraries_of_functions_come_first(
@@ -169,12 +172,12 @@ def test_process_ends_when_its_node_was_killed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("dialect", "header", "content"),
     [
-        (Dialect.REDIS_7_0, b"REDIS0010", HashValue([(b"f", b"1"), (b"g", b"2")])),
+        (Dialect.REDIS_7_0, b"REDIS0010", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
         (Dialect.REDIS_7_4, b"REDIS0012", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
         (Dialect.VALKEY_9, b"VALKEY080", [(b"f", b"1", NOW + 5100), (b"g", b"2", 0)]),
     ],
 )
-def test_file_needs_a_newer_reader_only_if_it_has_a_field_that_expires(
+def test_each_dialect_keeps_field_expiry_and_changes_its_header_only_for_that(
     store: KeyValueStore,
     db: StateDb,
     tmp_path: Path,
@@ -191,3 +194,24 @@ def test_file_needs_a_newer_reader_only_if_it_has_a_field_that_expires(
 
     assert (tmp_path / "dump.rdb").read_bytes().startswith(header)
     assert record[3] == content
+
+
+def test_field_expiry_stays_with_its_hash_when_a_load_is_resumed(
+    store: KeyValueStore, db: StateDb, tmp_path: Path
+) -> None:
+    write_lines(store, "CLOCK 5000", *(f"HSET {key} f 1" for key in "abc"), "PEXPIRE c 900")
+    write_lines(store, "HPEXPIRE a 100 FIELDS 1 f", "HPEXPIRE c 200 FIELDS 1 f")
+
+    found = _written(store, db, tmp_path)
+
+    assert sorted(each[2:5] for each in found) == [
+        (b"a", [(b"f", b"1", NOW + 5100)], 0),
+        (b"b", [(b"f", b"1")], 0),
+        (b"c", [(b"f", b"1", NOW + 5200)], NOW + 5900),
+    ]
+    with (
+        (tmp_path / "dump.rdb").open("rb") as file,
+        mmap(file.fileno(), 0, access=ACCESS_READ) as data,
+    ):
+        for count, record in enumerate(found, 1):
+            assert [*records(data, record.end, 0)] == found[count:]
