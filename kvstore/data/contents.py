@@ -126,7 +126,7 @@ def _read_group(group: consumer_groups.Group) -> rdb.Group:
     pending = [*group.pending()]
     if any(each.consumer == NO_CONSUMER for each in pending):  # Redis 7.0 needs an owner
         names[NO_CONSUMER] = rdb.NOBODY
-        seen.setdefault(rdb.NOBODY, 0)
+        seen = {rdb.NOBODY: 0, **seen}  # in the order of names, as Redis dumps them
     return rdb.Group(
         group.name,
         group.last_id,
