@@ -20,7 +20,7 @@ _MAY_BE_THOUSANDS: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")  # 3.600 is 3600 i
 _INFINITY: Final = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
 _URL_SAFE: Final = str.maketrans("-_", "+/")
 # In 1973. A smaller number is a duration, or a Unix time in seconds.
-_UNIX_MS_MIN: Final = 10**11
+UNIX_MS_MIN: Final = 10**11
 _UNIX_S_MIN: Final = 10**9  # in 2001; as a duration it would be 31 years
 
 
@@ -112,7 +112,7 @@ def score(value: object) -> float:
 def unix_ms(value: object) -> int:
     """A Unix time in milliseconds, without its fraction."""
     found = _as_int64(number(value), value)
-    if found < _UNIX_MS_MIN:
+    if found < UNIX_MS_MIN:
         hint = "This looks like seconds: multiply it by 1000"
         if found < _UNIX_S_MIN:
             hint = "For no expiry write null"

@@ -18,6 +18,7 @@ from math import isfinite
 from typing import Final, TypeVar, cast
 
 from kvstore.client.json_fields import (
+    UNIX_MS_MIN,
     all_pairs,
     from_base64,
     is_blank,
@@ -62,7 +63,8 @@ def to_json(content: Content) -> dict[str, object]:
         case ExpiringHashValue():
             return {
                 "hash": _object((name, _text(value)) for name, value, _ in content),
-                DEADLINES: _object((name, ms) for name, _, ms in content if ms),
+                # An earlier time has passed all the same, but would be read as a mistake.
+                DEADLINES: _object((name, max(ms, UNIX_MS_MIN)) for name, _, ms in content if ms),
             }
         case SortedSetValue():
             return {"sorted_set": _object((name, _score(number)) for name, number in content)}
