@@ -8,7 +8,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -591,8 +591,12 @@ def test_request_when_it_comes_with_the_end_of_the_handshake_then_it_is_answered
                     incoming.write(sock.recv(65536))
             tls.write(encode_request([b"PING"]))
             sock.sendall(outgoing.read())
-            incoming.write(sock.recv(65536))
-            assert tls.read(100) == b"+PONG\r\n"
+            reply = b""
+            while not reply:  # a session ticket may come first
+                incoming.write(sock.recv(65536))
+                with suppress(ssl.SSLWantReadError):
+                    reply = tls.read(100)
+            assert reply == b"+PONG\r\n"
 
 
 @pytest.mark.slow

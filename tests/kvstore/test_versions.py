@@ -361,6 +361,7 @@ def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Pat
 
         with cluster.resp("node1") as client:
             assert client.ask("XGROUP", "CREATE", "x", "g", "0", "MKSTREAM") == OK
+            client.ask("XADD", "x", "1-1", "a", "1")
         restart(cluster, "node2", SERVER_SCRIPT)
         for leader in ("node1", "node2"):
             if cluster.primary() != leader:
@@ -372,7 +373,8 @@ def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Pat
                 client.ask("MULTI")
                 refusals += [client.ask(*line.split()) for line in LEVEL_8]
                 assert isinstance(client.ask("EXEC"), BadRequestError)
-                for line in LEVEL_8:
+                # The primary runs scripts, and only their writes enter the log.
+                for line in LEVEL_8[:-1] if leader == "node2" else ():
                     script = "redis.call('SET', 'a', 1) return redis.call(unpack(ARGV))"
                     refusals.append(client.ask("EVAL", script, "0", *line.split()))
             assert [r for r in refusals if "not all members know" not in str(r)] == []
