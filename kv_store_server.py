@@ -87,26 +87,26 @@ from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_rows import StateDbError
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from raft.config import NodeConfig
-from raft.disk import DISK_FAULTS
-from raft.disk_format import (
+from raft.apply.witness import WitnessMachine
+from raft.core.config import NodeConfig
+from raft.core.errors import RaftError, StateError
+from raft.core.membership import Identity, new_id
+from raft.core.membership import Member as NodeInfo
+from raft.driver.bootstrap import fit_log, open_log
+from raft.node import RaftNode
+from raft.storage.disk import DISK_FAULTS
+from raft.storage.wal import ReplicationLog
+from raft.storage.wal_format import (
     CorruptLogError,
     DataDirError,
     DataDirLockedError,
     FilesGoneError,
     RoleError,
 )
-from raft.disk_log import ReplicationLog
-from raft.errors import RaftError, StateError
-from raft.founding import fit_log, open_log
-from raft.listener import PeerListener
-from raft.membership import Identity, new_id
-from raft.membership import Member as NodeInfo
-from raft.node import RaftNode
-from raft.sockets import AddressError, AddressMissingError, PortTakenError
-from raft.tls import CertificateError, Certificates
-from raft.trust import Trust
-from raft.witness import WitnessMachine
+from raft.transport.listener import PeerListener
+from raft.transport.peer_auth import Trust
+from raft.transport.sockets import AddressError, AddressMissingError, PortTakenError
+from raft.transport.tls import CertificateError, Certificates
 
 __all__ = ["KeyValueStore", "NodeInfo", "NodeRole", "ReplicationLog", "TCPServer", "main"]
 

@@ -34,13 +34,13 @@ from cluster_manager import ClusterManager
 from kvstore.client import JSONValue
 from kvstore.errors import KVError, MismatchError
 from kvstore.version import VERSION
-from raft.disk_log import ReplicationLog
-from raft.entries import Entry, EntryKind, HardState
-from raft.frames import Hello
-from raft.links import PeerLink
-from raft.listener import PeerListener
-from raft.membership import Identity, Member, MemberId, Membership, new_id
-from raft.messages import Message, VoteReply, VoteRequest
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.membership import Identity, Member, MemberId, Membership, new_id
+from raft.core.messages import Message, VoteReply, VoteRequest
+from raft.storage.wal import ReplicationLog
+from raft.transport.frames import Hello
+from raft.transport.links import PeerLink
+from raft.transport.listener import PeerListener
 from tests.support.cluster import (
     CLIENT_S,
     ENDLESS_TIMERS,

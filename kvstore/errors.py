@@ -14,7 +14,7 @@ from __future__ import annotations
 import copyreg
 from typing import ClassVar, Final, Self
 
-from raft import errors as raft_errors
+from raft.core import errors as raft_errors
 
 NO_DATA_AT_WITNESS: Final = "this node is a witness, which has no data"
 # The text of a WrongPasswordError after which another node may let the client in.

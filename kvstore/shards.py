@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raft.json_input import parse_json
+from raft.util.json_input import parse_json
 
 SLOTS: Final = 16384
 

@@ -1,6 +1,6 @@
 """What has become of a client's connection, and of the replies on it.
 
-``raft/sockets.py`` has what peers need too. No thread belongs to this module.
+``raft/transport/sockets.py`` has what peers need too. No thread belongs to this module.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ import socket
 import termios
 import time
 
-from raft.libc import DONT_WAIT, IS_LINUX, send_in_steps
-from raft.sockets import ESTABLISHED, TCP_INFO, has_closed
-from raft.tls import TlsSocket
+from raft.transport.sockets import ESTABLISHED, TCP_INFO, has_closed
+from raft.transport.tls import TlsSocket
+from raft.util.libc import DONT_WAIT, IS_LINUX, send_in_steps
 
 # Places in TCP_INFO. _HEARD changes whenever data has come.
 _HEARD = slice(152, 156) if IS_LINUX else slice(88, 96)

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raft.messages import Program
+from raft.core.messages import Program
 
 VERSION: Final = "0.7.0"
 PROGRAM: Final = Program(level=8, version=VERSION)

@@ -10,9 +10,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raft.config import NodeConfig
-    from raft.disk_format import DataDirError
-    from raft.errors import (
+    from raft.apply.file_state import State
+    from raft.core.config import NodeConfig
+    from raft.core.errors import (
         AskAgainError,
         BusyError,
         FailedError,
@@ -26,15 +26,15 @@ if TYPE_CHECKING:
         StateError,
         TooLargeError,
     )
-    from raft.machine import StateMachine
-    from raft.membership import Member
+    from raft.core.membership import Member
+    from raft.core.state_machine import StateMachine
+    from raft.core.version import PROTOCOL, VERSION
     from raft.node import RaftNode
     from raft.replica import Replica, end_process
-    from raft.sockets import AddressError
-    from raft.state import State
     from raft.status import NodeStatus
-    from raft.tls import CertificateError, TlsFiles
-    from raft.version import PROTOCOL, VERSION
+    from raft.storage.wal_format import DataDirError
+    from raft.transport.sockets import AddressError
+    from raft.transport.tls import CertificateError, TlsFiles
 
 __all__ = [
     "PROTOCOL",

@@ -7,8 +7,8 @@
 These are public: ``peers``, ``loop``, ``disk``, ``cluster_clock``, and in ``driver`` all others. Any
 thread may read their fields. To change one, hold ``driver.changing``.
 
-Its threads are ``raft-loop``, which hears everybody and does all that is quick (``raft/loop.py``), and
-one for each kind of work that may take long. ``raft/driver.py`` explains how they work together.
+Its threads are ``raft-loop``, which hears everybody and does all that is quick (``raft/transport/event_loop.py``), and
+one for each kind of work that may take long. ``raft/driver/driver.py`` explains how they work together.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from raft.applier import APPLY_BYTES_MAX
-from raft.config import TICK_S, NodeConfig
-from raft.disk_log import ReplicationLog
-from raft.driver import Driver
-from raft.entries import DATA_BYTES_MAX, Entry
-from raft.errors import BusyError, NoLeaderError, TooLargeError
-from raft.fitness import Fitness
-from raft.guard import Guard
-from raft.inbox import Inbox
-from raft.links import PeerLink, PeerLinks
-from raft.listener import PeerListener
-from raft.machine import StateMachine
-from raft.membership import Identity, Member, MemberId, Membership
-from raft.peers import Peers
-from raft.ready import Role
+from raft.apply.applier import APPLY_BYTES_MAX
+from raft.core.config import TICK_S, NodeConfig
+from raft.core.entries import DATA_BYTES_MAX, Entry
+from raft.core.errors import BusyError, NoLeaderError, TooLargeError
+from raft.core.membership import Identity, Member, MemberId, Membership
+from raft.core.ready import Role
+from raft.core.state_machine import StateMachine
+from raft.driver.cron import Upkeep
+from raft.driver.driver import Driver
+from raft.driver.inbox import Inbox
+from raft.driver.leader_eligibility import Fitness
+from raft.driver.peers import Peers
+from raft.driver.timer import Ticker
+from raft.requests.pending import Pending, wait_for
 from raft.status import NodeStatus, status_of
-from raft.timer import Ticker
-from raft.upkeep import Upkeep
-from raft.waiting import Pending, wait_for
+from raft.storage.wal import ReplicationLog
+from raft.transport.links import PeerLink, PeerLinks
+from raft.transport.listener import PeerListener
+from raft.util.fatal import Guard
 
 STOP_TIMEOUT_S: Final = 30.0  # the state is saved once more, which takes longest
 
@@ -249,7 +249,7 @@ class RaftNode:
         It is called once, on any thread, perhaps before this method returns. It must be quick,
         because that thread may have peers to listen to. ``Pending`` explains what it gets.
 
-        Long commands travel in parts, and later writes pass them meanwhile (``raft/long_writes.py``).
+        Long commands travel in parts, and later writes pass them meanwhile (``raft/requests/chunked_writes.py``).
         With ``keeps_place`` those wait instead.
 
         ``blind`` says that the results are known beforehand. With ``NodeConfig.async_replication``
@@ -335,7 +335,7 @@ class RaftNode:
         With ``may_follow`` a follower reads too, after it has asked the leader. Then
         ``Pending.cluster_ms`` decides what has expired, and the caller looks at ``is_outdated``
         when it has the state machine to itself. ``needs_stamp`` is for a read that has found
-        something expired: see ``raft/follower_reads.py``.
+        something expired: see ``raft/requests/follower_reads.py``.
 
         Raises NotLeaderError or NoLeaderError. These are also the only errors that ``on_done`` can
         get. With ``needs_stamp`` the first can be BusyError or NoSpaceError too.

@@ -1,7 +1,7 @@
 """The library's front door: one object runs a node.
 
 It wires what ``raft/node.py`` needs, with defaults, and sees to how a node gets into a cluster: one
-node founds it, and any member lets others in (``raft/members.py``). Programs with larger states, or
+node founds it, and any member lets others in (``raft/membership_changes.py``). Programs with larger states, or
 settings of their own for the log, wire a ``RaftNode`` themselves, as this module does.
 
 Rule 1: a fault ends the node, never the process. The thread ``raft-failure`` clears up after it.
@@ -22,21 +22,27 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
-from raft.config import NodeConfig
-from raft.entries import AgreedProtocol
-from raft.errors import AskAgainError, FailedError, NoLeaderError, OutcomeUnknownError, RaftError
-from raft.founding import fit_log, found_cluster, open_log
-from raft.listener import PeerListener
-from raft.members import Members, parse_address, role_answer
-from raft.membership import Identity, Member, new_id
+from raft.apply.file_state import Failure, State, StateFile
+from raft.apply.witness import WitnessMachine
+from raft.core.config import NodeConfig
+from raft.core.entries import AgreedProtocol
+from raft.core.errors import (
+    AskAgainError,
+    FailedError,
+    NoLeaderError,
+    OutcomeUnknownError,
+    RaftError,
+)
+from raft.core.membership import Identity, Member, new_id
+from raft.core.version import FORWARDING_PROTOCOL, PROTOCOL
+from raft.driver.bootstrap import fit_log, found_cluster, open_log
+from raft.membership_changes import Members, parse_address, role_answer
 from raft.node import RaftNode
-from raft.sockets import TCP, Transport
-from raft.state import Failure, State, StateFile
 from raft.status import NodeStatus
-from raft.tls import Certificates, TlsFiles
-from raft.trust import Trust
-from raft.version import FORWARDING_PROTOCOL, PROTOCOL
-from raft.witness import WitnessMachine
+from raft.transport.listener import PeerListener
+from raft.transport.peer_auth import Trust
+from raft.transport.sockets import TCP, Transport
+from raft.transport.tls import Certificates, TlsFiles
 
 log = logging.getLogger(__name__)
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from raft.callers import APPLY_LAG_MAX
-from raft.config import TICK_S
-from raft.core import RaftCore
-from raft.driver import Driver
-from raft.membership import Identity, Member, MemberId
-from raft.messages import Program
-from raft.ready import Role
+from raft.core.config import TICK_S
+from raft.core.consensus import RaftCore
+from raft.core.membership import Identity, Member, MemberId
+from raft.core.messages import Program
+from raft.core.ready import Role
+from raft.driver.driver import Driver
+from raft.requests.tracker import APPLY_LAG_MAX
 
 
 @dataclass(frozen=True, slots=True)

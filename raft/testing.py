@@ -24,11 +24,11 @@ from tempfile import TemporaryDirectory
 from typing import Final, Generic, Self, TypeVar
 from weakref import WeakSet
 
-from raft.config import TICK_S, NodeConfig
-from raft.errors import RaftError
+from raft.apply.file_state import State
+from raft.core.config import TICK_S, NodeConfig
+from raft.core.errors import RaftError
 from raft.replica import Replica
-from raft.sockets import Listening, PortTakenError, cut
-from raft.state import State
+from raft.transport.sockets import Listening, PortTakenError, cut
 
 S = TypeVar("S", bound=State)
 
@@ -39,7 +39,7 @@ _PORT: Final = 1  # of all nodes: each has a host of its own
 
 
 class _Port:
-    """Listens in memory. It is a ``raft.sockets.Listening``."""
+    """Listens in memory. It is a ``raft.transport.sockets.Listening``."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._address = address
@@ -115,7 +115,7 @@ class Network:
 
 
 class _Host:
-    """A host in such a network. It is a ``raft.sockets.Transport``."""
+    """A host in such a network. It is a ``raft.transport.sockets.Transport``."""
 
     def __init__(self, network: Network, name: str) -> None:
         self._network = network

@@ -187,5 +187,5 @@ def test_program_that_needs_only_the_errors_loads_little() -> None:
     )
 
     assert done.stdout.split() == [
-        *("__future__", "kvstore", "kvstore.errors", "kvstore.startup", "raft", "raft.errors")
+        *("__future__", "kvstore", "kvstore.errors", "kvstore.startup", "raft", "raft.core.errors")
     ]

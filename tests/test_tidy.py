@@ -65,9 +65,28 @@ PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.read_ahead"),
     *("kvstore.state.eviction", "kvstore.state.exactly_once", "kvstore.state.payload"),
-    *("kvstore.state.store", "raft.audit", "raft.core", "raft.election_timer", "raft.entries"),
-    *("raft.errors", "raft.leadership", "raft.frames", "raft.learners", "raft.log"),
-    *("raft.membership", "raft.messages", "raft.parts", "raft.pieces", "raft.reads", "raft.ready"),
+    *(
+        "kvstore.state.store",
+        "raft.apply.hash_check",
+        "raft.core.consensus",
+        "raft.core.election_timer",
+        "raft.core.entries",
+    ),
+    *(
+        "raft.core.errors",
+        "raft.core.leadership",
+        "raft.transport.frames",
+        "raft.core.learners",
+        "raft.core.log",
+    ),
+    *(
+        "raft.core.membership",
+        "raft.core.messages",
+        "raft.core.chunks",
+        "raft.driver.legacy_chunks",
+        "raft.requests.read_index",
+        "raft.core.ready",
+    ),
 )
 IMPURE_IMPORTS = {
     *("asyncio", "concurrent", "multiprocessing", "queue", "sched", "subprocess", "threading"),
@@ -76,11 +95,11 @@ IMPURE_IMPORTS = {
     *("datetime", "time", "random", "secrets", "uuid"),
 }
 IMPURE_ALLOWED = {
-    ("raft.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
-    ("raft.pieces", "io"),  # for BytesIO, which returns its content without a copy
-    ("raft.core", "random"),  # only as a type (see below)
+    ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
+    ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
+    ("raft.core.consensus", "random"),  # only as a type (see below)
     ("kvstore.state.eviction", "random"),
-    ("raft.election_timer", "random"),
+    ("raft.core.election_timer", "random"),
 }
 # ``hash`` of bytes is another number in each process, so nodes would differ.
 IMPURE_CALLS = {"open", "input", "print", "exec", "eval", "__import__", "hash", "id", "new_id"}
@@ -96,7 +115,7 @@ def _name(path: Path) -> str:
 
 
 def _module(path: Path) -> str:
-    """``raft.core`` for raft/core.py, ``raft`` for raft/__init__.py."""
+    """``raft.core.consensus`` for raft/core/consensus.py, ``raft`` for raft/__init__.py."""
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 
 
@@ -110,7 +129,7 @@ def _tree(path: Path) -> ast.Module:
 
 @cache
 def _imports(path: Path) -> set[str]:
-    """All modules that ``path`` imports, anywhere in the file: ``raft.core``, ``os``."""
+    """All modules that ``path`` imports, anywhere in the file: ``raft.core.consensus``, ``os``."""
     names: set[str] = set()
     for node in ast.walk(_tree(path)):
         if isinstance(node, ast.Import):
@@ -280,7 +299,7 @@ def test_no_module_imports_pickle() -> None:
 
 # What they read with ``json.loads`` was written by this program, and lies in a file of its own.
 READS_OWN_JSON: Final = {
-    *("raft.disk_format", "kvstore.manager.nodes", "kvstore.manager.processes"),
+    *("raft.storage.wal_format", "kvstore.manager.nodes", "kvstore.manager.processes"),
     "kvstore.client.loader",  # its position
     "kvstore.commands.lines",  # the reply of a command of this process
 }
@@ -301,7 +320,13 @@ def test_json_of_others_is_read_by_the_function_that_counts_its_brackets() -> No
 
 # These ask first, and do without it.
 ASKS_FIRST: Final = {
-    *("raft/disk.py", "raft/libc.py", "raft/loop.py", "raft/poll.py", "raft/sockets.py"),
+    *(
+        "raft/storage/disk.py",
+        "raft/util/libc.py",
+        "raft/transport/event_loop.py",
+        "raft/transport/poll.py",
+        "raft/transport/sockets.py",
+    ),
 }
 
 
@@ -332,7 +357,7 @@ def test_files_are_made_durable_by_the_function_that_knows_macos() -> None:
     """There ``os.fsync`` leaves them in the drive's own memory."""
     own = _lines_with(re.compile(r"\bos\.f(data)?sync\b"), SOURCES)
 
-    assert {line.split(":")[0] for line in own} == {"raft/disk.py"}
+    assert {line.split(":")[0] for line in own} == {"raft/storage/disk.py"}
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from decimal import Decimal
 from typing import Any, Final
 
-from raft.json_input import DEPTH_MAX, parse_json
+from raft.util.json_input import DEPTH_MAX, parse_json
 
 _NUMBER: Final = re.compile(r"[+-]?(\d{1,400}(\.\d*)?|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
 _MAY_BE_THOUSANDS: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")  # 3.600 is 3600 in many countries

@@ -24,7 +24,7 @@ from typing import Final
 
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
-from raft.clock import steady_ms
+from raft.apply.cluster_clock import steady_ms
 
 # One renewal may fail, and the next still comes in time.
 RENEWALS_PER_TTL: Final = 3

@@ -26,8 +26,8 @@ from kvstore.errors import AccessError
 from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
-from raft.sockets import dial
-from raft.tls import CertificateError, TlsSocket, load_authority, load_certificate
+from raft.transport.sockets import dial
+from raft.transport.tls import CertificateError, TlsSocket, load_authority, load_certificate
 
 LOGIN_VARIABLES: Final = (
     *("KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE"),

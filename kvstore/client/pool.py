@@ -31,8 +31,8 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
 from kvstore.shards import SLOTS
-from raft.json_input import parse_json
-from raft.sockets import cut
+from raft.transport.sockets import cut
+from raft.util.json_input import parse_json
 
 JSONValue = None | bool | int | float | str | Sequence["JSONValue"] | Mapping[str, "JSONValue"]
 

@@ -47,7 +47,7 @@ from kvstore.protocol.replies import (
     Reply,
 )
 from kvstore.protocol.values import json_or_text, text_or_json_bytes
-from raft.text_file import without_mark
+from raft.util.text_file import without_mark
 
 HELP_WIDTH: Final = 100
 SILENCE_S: Final = 1.0  # after which the prompt says that it still waits

@@ -28,7 +28,7 @@ from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import KEY_BYTES_MAX, SESSION_WORDS
 from kvstore.version import PROGRAM
-from raft.errors import NewerProgramNeededError
+from raft.core.errors import NewerProgramNeededError
 
 FUNCTIONS: Final[Mapping[str, Function]] = {
     row.name: counting(row, function) for row, function in (*DECLARED, *keys.internal.declared)

@@ -23,7 +23,7 @@ members' clocks are set right, and a time to live does not.
 Rule 4: a change costs what it changes. What is long is kept in *blocks* (``kvstore/data/blocks.py``). Its
 key has a pointer to them. So an EXPIRE does not touch them, and an LPUSH only one.
 
-Other times are cluster time in milliseconds (see ``raft/clock.py``). The caller holds the store lock.
+Other times are cluster time in milliseconds (see ``raft/apply/cluster_clock.py``). The caller holds the store lock.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ from redis.exceptions import AskError, ClusterDownError, ReadOnlyError, TryAgain
 from redis.retry import Retry
 
 from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS
-from raft.json_input import parse_json
+from raft.util.json_input import parse_json
 
 try:
     from django.tasks import task_backends

@@ -43,7 +43,7 @@ from kvstore.state.handover import StoppedError
 from kvstore.state.payload import IN_DATABASE, Write
 from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.state.store import Result
-from raft.errors import (
+from raft.core.errors import (
     AskAgainError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -51,7 +51,7 @@ from raft.errors import (
     RaftError,
 )
 from raft.node import RaftNode
-from raft.waiting import Pending
+from raft.requests.pending import Pending
 
 STORE_WAIT_S: Final = 0.05  # that the loop waits for the store
 TOGETHER_MAX: Final = 500  # whom it looks for while it has the store

@@ -31,9 +31,9 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.payload import IN_DATABASE, PLAIN, Write
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.undelivered import Courier, courier_of, name_of
-from raft.errors import RaftError
+from raft.core.errors import RaftError
 from raft.node import RaftNode
-from raft.waiting import Pending
+from raft.requests.pending import Pending
 
 log = logging.getLogger(__name__)
 

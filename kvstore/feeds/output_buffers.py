@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Pieces, reply_size_bytes
 from kvstore.sockets import send_part
-from raft.sockets import Receiver, cut, send_without_waiting
+from raft.transport.sockets import Receiver, cut, send_without_waiting
 
 log = logging.getLogger(__name__)
 

@@ -31,9 +31,9 @@ from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamMa
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES
 from kvstore.version import REPLICAS_LEVEL
-from raft.errors import RaftError
+from raft.core.errors import RaftError
 from raft.node import RaftNode
-from raft.waiting import Pending
+from raft.requests.pending import Pending
 
 log = logging.getLogger(__name__)
 

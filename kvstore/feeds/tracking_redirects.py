@@ -24,7 +24,7 @@ from typing import Final, Protocol
 from kvstore.feeds.tracking_messages import Drops, Listener, encode_drops
 from kvstore.state.payload import decode_words, encode_payload, encode_words
 from kvstore.version import ALL_NODES_LEVEL
-from raft.membership import MemberId
+from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 log = logging.getLogger(__name__)

@@ -28,8 +28,8 @@ from kvstore.state.libraries import decode_libraries, rdb_records
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
-from raft.disk_health import DISK_RESERVE_BYTES
-from raft.errors import StateError
+from raft.core.errors import StateError
+from raft.storage.disk_health import DISK_RESERVE_BYTES
 
 log = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from kvstore.settings.address import Address
 from kvstore.state.rescue import apply_log
 from kvstore.state.snapshots import verify_stream
 from kvstore.state.state_rows import StateDbError
-from raft.disk import create, sync, sync_directory
-from raft.errors import NewerProgramNeededError
+from raft.core.errors import NewerProgramNeededError
+from raft.storage.disk import create, sync, sync_directory
 
 # A node copies its state before it sends the first byte, which takes a second for a million keys.
 SILENCE_S: Final = 60.0

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.manager.reports import ManagerError, Report
-from raft.disk import write_new
+from raft.storage.disk import write_new
 
 AUTHORITY_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 397  # some programs refuse longer ones

@@ -14,7 +14,7 @@ from kvstore.errors import AccessError
 from kvstore.manager.reports import ManagerError
 from kvstore.protocol.parser import quoted
 from kvstore.settings.address import Address
-from raft.json_input import parse_json
+from raft.util.json_input import parse_json
 
 ANSWER_TIMEOUT_S: Final = 1.0
 ANSWER_BYTES_MAX: Final = 1024**2

@@ -28,8 +28,8 @@ from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.settings.parsing import merged_flags, parse_settings
 from kvstore.settings.validation import check_files, check_socket_path
-from raft.disk import sync, sync_directory
-from raft.membership import VOTERS_MAX
+from raft.core.membership import VOTERS_MAX
+from raft.storage.disk import sync, sync_directory
 
 NODES_DEFAULT: Final = 3
 NODES_WITH_WITNESS_MIN: Final = 3

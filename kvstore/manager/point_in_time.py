@@ -46,9 +46,9 @@ from kvstore.state.past import (
 from kvstore.state.rescue import write_changed
 from kvstore.state.state_rows import StateDbError
 from kvstore.state.store import KeyValueStore
-from raft.disk import sync_directory
-from raft.disk_format import CorruptLogError, DataDirError
-from raft.errors import NewerProgramNeededError
+from raft.core.errors import NewerProgramNeededError
+from raft.storage.disk import sync_directory
+from raft.storage.wal_format import CorruptLogError, DataDirError
 
 SCAN_KEYS: Final = 1000
 CLOCK_STEPS_MS: Final = 1000  # a deadline that differs by less is the same

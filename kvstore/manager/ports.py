@@ -6,7 +6,7 @@ import secrets
 
 from kvstore.manager.reports import ManagerError
 from kvstore.settings.config import PEER_PORT_OFFSET
-from raft.sockets import AddressError, PortTakenError, listen
+from raft.transport.sockets import AddressError, PortTakenError, listen
 
 
 def is_free(host: str, port: int) -> bool:

@@ -50,8 +50,8 @@ from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.settings.address import Address
-from raft.disk import create
-from raft.entries import DATA_BYTES_MAX
+from raft.core.entries import DATA_BYTES_MAX
+from raft.storage.disk import create
 
 BATCH_BYTES_MAX: Final = 1 << 20  # of values that are read and written together, or a single one
 NAMED_MAX: Final = 5  # on the screen, for each reason

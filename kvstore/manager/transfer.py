@@ -31,7 +31,7 @@ from kvstore.manager.reports import ManagerError, Report, counted
 from kvstore.protocol.values import read_json
 from kvstore.settings.address import Address
 from kvstore.state.snapshots import load_copy
-from raft.disk import create, sync, sync_directory
+from raft.storage.disk import create, sync, sync_directory
 
 # ---- Export --------------------------------------------------------------------------------------
 

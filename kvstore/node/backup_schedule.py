@@ -28,9 +28,9 @@ from kvstore.service.service import Service
 from kvstore.state.past import Base
 from kvstore.state.snapshots import read_header, verify_stream
 from kvstore.state.state_rows import StateDbError
-from raft.disk import sync_directory, write_new
-from raft.kept_log import first_without_gap
 from raft.status import NodeStatus
+from raft.storage.disk import sync_directory, write_new
+from raft.storage.log_archive import first_without_gap
 
 log = logging.getLogger(__name__)
 

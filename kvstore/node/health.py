@@ -40,9 +40,9 @@ from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.state_file import StateDb
 from kvstore.state.store import PROOFS_NEEDED
 from kvstore.version import DATABASES_LEVEL
-from raft.disk_format import FilesGoneError
-from raft.errors import RaftError
-from raft.membership import Member
+from raft.core.errors import RaftError
+from raft.core.membership import Member
+from raft.storage.wal_format import FilesGoneError
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ waits.
 Rule 2: if an answer is missing, the node waits, and says for whom. The others may only be down, and
 a disk that is not mounted looks like a first start.
 Rule 3: a node that waits can be asked how it is. It answers in both languages on its port for
-clients (``Lobby``), and says who it is on its peer port (``raft/listener.py``).
+clients (``Lobby``), and says who it is on its peer port (``raft/transport/listener.py``).
 Rule 4: a node neither founds a cluster nor lets another one do so while a stopped node's data lies
 beside or inside its own directory (``kvstore/node/unused_data.py``). It stops once nothing else is in
 the way.
@@ -45,14 +45,14 @@ from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.upkeep import first_payloads
 from kvstore.version import PROGRAM
-from raft.disk_log import ReplicationLog
-from raft.founding import begin_log_after, found_cluster
-from raft.frames import FrameError
-from raft.json_input import parse_json
-from raft.membership import Identity, Member, new_id
-from raft.questions import FirstProgramError, ask
-from raft.sockets import LISTEN_BACKLOG
-from raft.trust import StrangerError, Trust
+from raft.core.membership import Identity, Member, new_id
+from raft.driver.bootstrap import begin_log_after, found_cluster
+from raft.storage.wal import ReplicationLog
+from raft.transport.admin_requests import FirstProgramError, ask
+from raft.transport.frames import FrameError
+from raft.transport.peer_auth import StrangerError, Trust
+from raft.transport.sockets import LISTEN_BACKLOG
+from raft.util.json_input import parse_json
 
 log = logging.getLogger(__name__)
 

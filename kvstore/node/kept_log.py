@@ -1,6 +1,6 @@
 """The part of the log that this node keeps for restores: ``--backup-log``.
 
-The log itself leaves it there (``raft/kept_log.py``), which costs a write nothing. Here it is removed:
+The log itself leaves it there (``raft/storage/log_archive.py``), which costs a write nothing. Here it is removed:
 
 Rule 1: what is too old goes, unless a restore to the oldest moment that counts would need it. So while no
 backups can be made, the log since the last one stays.
@@ -17,8 +17,8 @@ from typing import Final
 
 from kvstore.service.service import Service
 from kvstore.state.past import Base
-from raft.disk_health import DISK_WARNING_BYTES
-from raft.kept_log import kept_stretches
+from raft.storage.disk_health import DISK_WARNING_BYTES
+from raft.storage.log_archive import kept_stretches
 
 log = logging.getLogger(__name__)
 

@@ -21,8 +21,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from raft.disk import write_new
-from raft.text_file import without_mark
+from raft.storage.disk import write_new
+from raft.util.text_file import without_mark
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from kvstore.node.host import RECORD_NAME
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import name_of_address
 from kvstore.settings.validation import is_here
-from raft.disk_format import DataDirError, decode_identity, is_of_witness
+from raft.storage.wal_format import DataDirError, decode_identity, is_of_witness
 
 
 class UnusedData(NamedTuple):

@@ -19,7 +19,7 @@ from collections.abc import Collection
 from operator import add
 from typing import Final, SupportsFloat
 
-from raft.json_input import DEPTH_MAX, parse_json
+from raft.util.json_input import DEPTH_MAX, parse_json
 
 
 class SpelledFloat(float):

@@ -28,9 +28,9 @@ from kvstore.scripts.observer import Observer
 from kvstore.scripts.script_cache import ScriptCache, sha_of
 from kvstore.scripts.turn import Turn
 from kvstore.state.slow_log import SlowLog
-from raft.errors import RaftError
+from raft.core.errors import RaftError
 from raft.node import RaftNode
-from raft.waiting import Pending
+from raft.requests.pending import Pending
 
 AWAY_S: Final = 10.0  # how long scripts go to the primary at once
 AWAY_MAX: Final = 10_000  # so many of them are remembered

@@ -11,7 +11,7 @@ from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.payload import Write
 from kvstore.state.transactions import Watched
-from raft.errors import RaftError
+from raft.core.errors import RaftError
 
 # How long the writes of others wait for a turn. If it takes longer and is spoilt by them, the next
 # attempt gets twice the time that this one took.

@@ -26,9 +26,9 @@ from kvstore.server.replicated_state import HOLD_S, WAIT_WORDS_MAX
 from kvstore.server.request import Request
 from kvstore.server.work import Unread
 from kvstore.service.service import Service
-from raft.entries import DATA_BYTES_MAX
-from raft.errors import AskAgainError, OutdatedError, RaftError
-from raft.waiting import Pending
+from raft.core.entries import DATA_BYTES_MAX
+from raft.core.errors import AskAgainError, OutdatedError, RaftError
+from raft.requests.pending import Pending
 
 # The loop waits no longer than this for the store.
 STORE_WAIT_S: Final = 0.05

@@ -60,8 +60,8 @@ from kvstore.service.clients import Client
 from kvstore.service.service import Service
 from kvstore.sockets import leaves_unread, receive_some, sends_soon
 from kvstore.state.store import Result
-from raft.sockets import Receiver, configure, cut, send_without_waiting
-from raft.tls import TlsSocket
+from raft.transport.sockets import Receiver, configure, cut, send_without_waiting
+from raft.transport.tls import TlsSocket
 
 log = logging.getLogger(__name__)
 

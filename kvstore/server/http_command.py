@@ -26,7 +26,7 @@ from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
 from kvstore.server.http_request import READ_S, HttpRequest, RefusedError
 from kvstore.service.clients import Client
-from raft.json_input import parse_json
+from raft.util.json_input import parse_json
 
 BODY_DIGITS_MAX: Final = 6  # so it has less than 1 MB
 

@@ -38,7 +38,7 @@ from kvstore.service import cluster_commands
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
-from raft.tls import HELLO_BYTE, Certificates
+from raft.transport.tls import HELLO_BYTE, Certificates
 
 IDLE_S: Final = 15.0
 PAGE: Final = Path(__file__).with_name("page.html")

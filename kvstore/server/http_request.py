@@ -35,7 +35,7 @@ from kvstore.service import witness
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
-from raft.sockets import configure
+from raft.transport.sockets import configure
 
 log = logging.getLogger(__name__)
 

@@ -24,9 +24,9 @@ from kvstore.server.reader import ClientReader
 from kvstore.server.unix_socket import UnixSocket
 from kvstore.service.discovery import SwitchNews
 from kvstore.service.service import Service
-from raft.guard import Guard
-from raft.sockets import reason
-from raft.tls import HELLO_BYTE
+from raft.transport.sockets import reason
+from raft.transport.tls import HELLO_BYTE
+from raft.util.fatal import Guard
 
 log = logging.getLogger(__name__)
 

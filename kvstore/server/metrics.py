@@ -18,8 +18,8 @@ from kvstore.service.service import Service
 from kvstore.service.statistics import Statistics
 from kvstore.state.memory import data_bytes_max
 from kvstore.version import PROGRAM
-from raft.durations import Durations
 from raft.status import MemberStatus, NodeStatus
+from raft.util.histogram import Durations
 
 if TYPE_CHECKING:
     from prometheus_client import Metric

@@ -7,8 +7,8 @@ from functools import partial
 from kvstore.server.batch import Batch
 from kvstore.server.connection import RECEIVE_BYTES, Connection
 from kvstore.service.service import Service
-from raft.loop import soonest
-from raft.sockets import Receiver
+from raft.transport.event_loop import soonest
+from raft.transport.sockets import Receiver
 
 
 class ClientReader:

@@ -35,8 +35,8 @@ from kvstore.service.clients import Client
 from kvstore.state.store import Result
 from kvstore.state.upkeep import clock_due
 from kvstore.version import USERS_LEVEL
-from raft.errors import AskAgainError, NoLeaderError, NotLeaderError, OutdatedError, RaftError
-from raft.waiting import Pending
+from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, OutdatedError, RaftError
+from raft.requests.pending import Pending
 
 HOLD_S: Final = 1.5
 STOP_LOOK_S: Final = 0.02

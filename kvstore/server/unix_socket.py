@@ -17,7 +17,7 @@ from pathlib import Path
 
 from kvstore.server.places import Port
 from kvstore.settings.config import SOCKET_MODE
-from raft.sockets import LISTEN_BACKLOG, AddressError
+from raft.transport.sockets import LISTEN_BACKLOG, AddressError
 
 
 class SocketTakenError(AddressError):

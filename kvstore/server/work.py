@@ -27,8 +27,8 @@ from kvstore.service.service import Service
 from kvstore.state.payload import Write
 from kvstore.state.state_machine import results_of, were_stopped
 from kvstore.state.store import KeyValueStore, Result
-from raft.errors import RaftError
-from raft.waiting import Pending
+from raft.core.errors import RaftError
+from raft.requests.pending import Pending
 
 # Reads that came together share one look at the store for about this long. Then others have their turn.
 READS_S_MAX: Final = 0.05

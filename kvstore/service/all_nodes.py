@@ -26,7 +26,7 @@ from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv
 from kvstore.state.payload import decode_words, encode_words
 from kvstore.version import ALL_NODES_LEVEL
-from raft.membership import MemberId
+from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from dataclasses import replace
 from typing import Final
 
 from kvstore.service.service import Service
-from raft.membership import MemberId
-from raft.ready import Role
+from raft.core.membership import MemberId
+from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 
 # A connection that merely broke is back within this time. If a process has died, its connections end

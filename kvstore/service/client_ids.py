@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.state.client_places import PLACES
-from raft.clock import ClusterClock
+from raft.apply.cluster_clock import ClusterClock
 
 TICKS_PER_MS: Final = 8
 # Where nodes without a place begin to count. Ids with a place have been larger since 2004.

@@ -42,14 +42,14 @@ from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_rows import StateDbError
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM, WITNESS_LEVEL
-from raft.entries import encode_entries
-from raft.errors import NotLeaderError, RaftError
-from raft.frames import FrameError, Hello
-from raft.membership import Identity, Member, MemberId, Membership, new_id
-from raft.messages import FIRST_PROGRAM
+from raft.core.entries import encode_entries
+from raft.core.errors import NotLeaderError, RaftError
+from raft.core.membership import Identity, Member, MemberId, Membership, new_id
+from raft.core.messages import FIRST_PROGRAM
+from raft.core.ready import Role
 from raft.node import RaftNode
-from raft.ready import Role
 from raft.status import MemberStatus, NodeStatus
+from raft.transport.frames import FrameError, Hello
 
 log = logging.getLogger(__name__)
 

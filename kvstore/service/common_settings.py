@@ -21,7 +21,7 @@ from kvstore.service.service import Service
 from kvstore.state.payload import decode_words, encode_words
 from kvstore.state.store import SETTINGS
 from kvstore.version import SETTINGS_LEVEL
-from raft.errors import AskAgainError, NoLeaderError
+from raft.core.errors import AskAgainError, NoLeaderError
 
 log = logging.getLogger(__name__)
 

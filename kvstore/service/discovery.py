@@ -34,8 +34,8 @@ from kvstore.service.subcommands import Subcommand, Subcommands
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
 from kvstore.shards import SLOTS, Shard, ShardNode
-from raft.membership import Member, MemberId, Membership
-from raft.ready import Role
+from raft.core.membership import Member, MemberId, Membership
+from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 
 log = logging.getLogger(__name__)

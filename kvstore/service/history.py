@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raft.durations import Durations
+from raft.util.histogram import Durations
 
 INTERVAL_S: Final = 10.0
 SAMPLES_MAX: Final = 360

@@ -28,7 +28,7 @@ from kvstore.service.info_replication import replication
 from kvstore.service.info_requests import command_stats, error_stats, latency_stats
 from kvstore.service.service import REDIS_VERSION, Service
 from kvstore.version import PROGRAM
-from raft.libc import IS_LINUX
+from raft.util.libc import IS_LINUX
 
 Section = Mapping[str, object]
 

@@ -17,7 +17,7 @@ from kvstore.service.service import Service
 from kvstore.state.libraries import decode_libraries
 from kvstore.state.memory import physical_bytes
 from kvstore.state.store import LIBRARIES
-from raft.libc import IS_LINUX
+from raft.util.libc import IS_LINUX
 
 _UNITS: Final = ("B", "K", "M", "G", "T")
 _PAGE_BYTES: Final = resource.getpagesize()

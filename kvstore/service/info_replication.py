@@ -19,7 +19,7 @@ from kvstore.service.discovery import (
     redis_id,
 )
 from kvstore.service.service import Service
-from raft.membership import Member
+from raft.core.membership import Member
 from raft.status import MemberStatus, NodeStatus
 
 _NO_ID: Final = "0" * 40

@@ -13,7 +13,7 @@ from typing import Final
 from kvstore.commands.registry import COMMANDS
 from kvstore.service.history import quantile_us
 from kvstore.service.service import Service
-from raft.durations import Durations
+from raft.util.histogram import Durations
 
 # As Redis' latency-tracking-info-percentiles, in thousandths.
 _PERCENTILES: Final = {"p50": 500, "p99": 990, "p99.9": 999}

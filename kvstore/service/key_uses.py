@@ -22,7 +22,7 @@ from kvstore.data.key_uses import KeyUses
 from kvstore.state.payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from kvstore.version import KEY_USES_LEVEL
-from raft.membership import MemberId
+from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 USES: Final = b"USES"  # the first word of such a notice

@@ -9,10 +9,10 @@ from functools import cached_property
 from kvstore.access.access import is_loopback
 from kvstore.settings.address import Address
 from kvstore.sockets import has_arrived, lasts
-from raft.loop import Loop
-from raft.poll import ENDS
-from raft.sockets import cut, has_closed, sends_no_more
-from raft.tls import TlsSocket
+from raft.transport.event_loop import Loop
+from raft.transport.poll import ENDS
+from raft.transport.sockets import cut, has_closed, sends_no_more
+from raft.transport.tls import TlsSocket
 
 
 class Link:

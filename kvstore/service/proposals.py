@@ -28,10 +28,10 @@ from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.state.store import DATABASES_AGREED
 from kvstore.state.upkeep import PURGE_KEYS_MAX, due_payloads
 from kvstore.version import DATABASES_LEVEL
-from raft.errors import RaftError
-from raft.membership import MemberId
+from raft.core.errors import RaftError
+from raft.core.membership import MemberId
 from raft.node import RaftNode
-from raft.waiting import Pending
+from raft.requests.pending import Pending
 
 _OPEN: Final = [b"SESSION", b"OPEN"]
 SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold no more exactly

@@ -21,8 +21,8 @@ from kvstore.feeds.whole_copies import CopyError, redis_file
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
-from raft.disk import sync, sync_directory
-from raft.errors import StateError
+from raft.core.errors import StateError
+from raft.storage.disk import sync, sync_directory
 
 log = logging.getLogger(__name__)
 

@@ -36,7 +36,7 @@ from kvstore.service.info_memory import memory_stats
 from kvstore.service.saves import FILE_NAME
 from kvstore.service.subcommands import Subcommand, Subcommands
 from kvstore.state.rdb_snapshot import Dialect
-from raft.errors import AskAgainError, NoLeaderError, RaftError
+from raft.core.errors import AskAgainError, NoLeaderError, RaftError
 
 # ---- The server ----------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from kvstore.state.payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.upkeep import ANNOUNCED_MASTER
 from kvstore.version import WITNESS_LEVEL
-from raft.membership import MemberId
+from raft.core.membership import MemberId
 from raft.node import RaftNode
 
 SIGNPOSTS: Final = b"SIGNPOSTS"  # the first word of such a notice

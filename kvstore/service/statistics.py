@@ -18,8 +18,8 @@ from kvstore.feeds.output_buffers import Traffic
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import Argv
 from kvstore.service.history import History
-from raft.durations import Durations
 from raft.node import RaftNode
+from raft.util.histogram import Durations
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from kvstore.protocol.replies import OK, Argv, Reply, SetReply
 from kvstore.service.all_nodes import Question, unknown_at
 from kvstore.service.clients import Client
 from kvstore.service.service import Service
-from raft.membership import MemberId
+from raft.core.membership import MemberId
 
 
 def switch(client: Client, argv: Argv) -> Reply:

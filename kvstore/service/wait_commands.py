@@ -23,8 +23,8 @@ from kvstore.service.clients import Client
 from kvstore.service.discovery import sure_copies
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
-from raft.membership import MemberId
-from raft.ready import Role
+from raft.core.membership import MemberId
+from raft.core.ready import Role
 from raft.status import NodeStatus
 
 WAIT_S_MAX: Final = 3600.0

@@ -1,7 +1,7 @@
 """What a witness answers, and how it tells a client where to go.
 
 It has no data, and so no users either: it can't know what a client may do. So it answers only questions about
-the nodes, and what libraries send around them. ``raft/witness.py`` has its part in the cluster.
+the nodes, and what libraries send around them. ``raft/apply/witness.py`` has its part in the cluster.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from typing import Final, Literal, get_args
 
 from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
 from kvstore.settings.address import Address
-from raft.tls import TlsFiles
+from raft.transport.tls import TlsFiles
 
 Replication = Literal["quorum", "async"]
 Fsync = Literal["always", "no"]

@@ -45,7 +45,7 @@ from kvstore.settings.config import (
 )
 from kvstore.settings.validation import check_relations, is_here
 from kvstore.version import VERSION
-from raft.text_file import read_text
+from raft.util.text_file import read_text
 
 _DESCRIPTION = """\
 Runs one node of kv-store, a Redis-compatible database that keeps every acknowledged write when a

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import AccessError
-from raft.text_file import read_text
+from raft.util.text_file import read_text
 
 DEFAULT_USER: Final = "default"  # whoever has not said a name
 

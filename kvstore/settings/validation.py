@@ -22,7 +22,7 @@ from kvstore.settings.config import (
     Settings,
 )
 from kvstore.settings.passwords import PasswordFileError, read_passwords
-from raft.tls import CertificateError, Certificates
+from raft.transport.tls import CertificateError, Certificates
 
 SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
 DISCARD_PORT: Final = 9

@@ -14,8 +14,8 @@ from collections.abc import Mapping, Set
 from functools import lru_cache
 from typing import Final
 
-from raft.json_input import parse_json
-from raft.membership import MemberId
+from raft.core.membership import MemberId
+from raft.util.json_input import parse_json
 
 PLACES: Final = 256
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore import cgroups
-from raft.log import WINDOW_BYTES_MAX
+from raft.core.log import WINDOW_BYTES_MAX
 
 # Python, the program, and some tens of connections: measured with 3.11 to 3.13.
 PROCESS_BYTES: Final = 40 << 20

@@ -24,9 +24,10 @@ from kvstore.state.snapshots import find_header, load_copy, read_header
 from kvstore.state.state_rows import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import decode_exec
-from raft.disk_format import DataDirError, decode_identity
-from raft.entries import Entry, EntryKind
-from raft.kept_log import (
+from raft.core.chunks import Parts
+from raft.core.entries import Entry, EntryKind
+from raft.core.membership import MemberId, Membership
+from raft.storage.log_archive import (
     MemberLog,
     committed,
     member_log,
@@ -34,8 +35,7 @@ from raft.kept_log import (
     stretches_after,
     term_at,
 )
-from raft.membership import MemberId, Membership
-from raft.parts import Parts
+from raft.storage.wal_format import DataDirError, decode_identity
 
 # A deletion is worth a word if it took at least this share of all keys, and so many.
 _LARGE_SHARE: Final = 0.1

@@ -48,7 +48,7 @@ IN_DATABASE: Final = tuple(map(Envelope, range(DATABASES_MAX)))
 PLAIN: Final = IN_DATABASE[0]
 
 # Commands are gathered into one entry up to this size. Longer entries are applied by another thread
-# (``raft/applier.py``), which takes time to wake.
+# (``raft/apply/applier.py``), which takes time to wake.
 BATCH_BYTES_MAX: Final = 48 * 1024
 
 _ONE: Final = 1

@@ -20,8 +20,8 @@ from kvstore.state.payload import restamped
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_rows import StateHeader
 from kvstore.state.store import KeyValueStore
-from raft.disk import create, sync
-from raft.entries import Entry, EntryKind, decode_entries
+from raft.core.entries import Entry, EntryKind, decode_entries
+from raft.storage.disk import create, sync
 
 # Changes a state. Returns the header for the one that comes of it.
 StateChange = Callable[[StateHeader, KeyValueStore], StateHeader]

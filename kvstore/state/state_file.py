@@ -39,7 +39,7 @@ from kvstore.state.memory import CACHE_BYTES_MAX, return_freed_memory
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_rows import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
-from raft.disk import OpenDirectory, file_bytes_max, is_gone, sync
+from raft.storage.disk import OpenDirectory, file_bytes_max, is_gone, sync
 
 # A state is folded when changes have made it this many times larger, and larger than this.
 _UNFOLDED_FACTOR: Final = 1.5
@@ -279,7 +279,9 @@ class StateDb:
             # NORMAL syncs the -wal before a checkpoint, and the database after it. Every save ends
             # with a checkpoint, so FULL would only sync the -wal twice.
             connection.execute(self._synchronous)
-            connection.execute("PRAGMA fullfsync = ON")  # on macOS, as ``sync`` of ``raft/disk.py``
+            connection.execute(
+                "PRAGMA fullfsync = ON"
+            )  # on macOS, as ``sync`` of ``raft/storage/disk.py``
             connection.execute("PRAGMA wal_autocheckpoint = 0")
             self._measure(connection)
             self._folded_bytes = self.used_bytes - state_rows.changes_bytes(connection)

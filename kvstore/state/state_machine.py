@@ -1,6 +1,6 @@
 """The store and its file, as Raft sees them.
 
-Only this module knows both sides: ``raft/machine.py``, whose interface it implements, and the store
+Only this module knows both sides: ``raft/core/state_machine.py``, whose interface it implements, and the store
 with its file. It also owns the lock that the store does without. Entries are applied under it, and
 every reader takes it, because one entry may write several keys.
 """
@@ -33,12 +33,12 @@ from kvstore.state.state_rows import StateHeader
 from kvstore.state.store import Flush, KeyValueStore, Result
 from kvstore.state.upkeep import purge_request
 from kvstore.version import PARTS_LEVEL
-from raft import machine
-from raft.entries import Entry, EntryKind
-from raft.errors import NewerProgramNeededError, StateError
-from raft.membership import Membership, Snapshot
-from raft.parts import Parts
-from raft.waiting import Pending
+from raft.core import state_machine
+from raft.core.chunks import Parts
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import NewerProgramNeededError, StateError
+from raft.core.membership import Membership, Snapshot
+from raft.requests.pending import Pending
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class _Begun:
         return True
 
 
-class StoreMachine(machine.StateMachine):
+class StoreMachine(state_machine.StateMachine):
     """The store of this node, and the file that it is saved in."""
 
     def __init__(self, file: StateDb) -> None:
@@ -114,7 +114,7 @@ class StoreMachine(machine.StateMachine):
     # ---- By one thread at a time ----
 
     def apply(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
-        """See ``raft.machine``, as for all of these. Each entry has a result for each command."""
+        """See ``raft.core.state_machine``, as for all of these. Each entry has a result for each command."""
         on_events = self.on_events
         events: list[Event] | None = None if on_events is None else []
         with self.lock:
@@ -140,7 +140,7 @@ class StoreMachine(machine.StateMachine):
 
     def _apply_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
-        until_s = time.monotonic() + machine.APPLY_S_MAX
+        until_s = time.monotonic() + state_machine.APPLY_S_MAX
         settings_revision = self.store.settings_revision
         for index, _, kind, data in entries:
             if kind is not EntryKind.COMMAND:

@@ -29,8 +29,8 @@ from kvstore.data.changes import KeyRow, SessionRow, Slice, Table
 from kvstore.state.replica_stream import SavedStream, StreamMark
 from kvstore.state.store import LEVEL_1, Agreement, Flush, KeyValueStore
 from kvstore.version import BLOCKS_LEVEL, PARTS_LEVEL, PROGRAM
-from raft.errors import StateError
-from raft.parts import NAME_BYTES
+from raft.core.chunks import NAME_BYTES
+from raft.core.errors import StateError
 
 FORMATS: Final = (1, 4, 5, 6)
 _APPLICATION_ID: Final = 0x4B565354  # "KVST", which file(1) can show
@@ -307,7 +307,7 @@ def _read_stream(connection: sqlite3.Connection) -> SavedStream | None:
     return stream
 
 
-# ---- Parts of long commands (``raft/parts.py``) ------------------------------------------------
+# ---- Parts of long commands (``raft/core/chunks.py``) ------------------------------------------------
 
 
 def write_parts(connection: sqlite3.Connection, parts: Iterable[bytes]) -> None:

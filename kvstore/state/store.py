@@ -55,9 +55,9 @@ from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import decode_exec
 from kvstore.state.undelivered import decode_undo, encode_undo
 from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_PLACES_LEVEL
-from raft.errors import NewerProgramNeededError
-from raft.messages import FIRST_PROGRAM
-from raft.parts import Parts
+from raft.core.chunks import Parts
+from raft.core.errors import NewerProgramNeededError
+from raft.core.messages import FIRST_PROGRAM
 
 # The number of entries that are kept decoded: more than are ever under way.
 EXPECTED_MAX: Final = 256
@@ -87,7 +87,7 @@ _PLACE_BITS: Final = 20
 
 # The names of the cluster's own texts: a user's rules follow this (``kvstore/access/users.py``),
 USER: Final = b"user "
-# and this says that members have to prove that they know the secret (``raft/trust.py``).
+# and this says that members have to prove that they know the secret (``raft/transport/peer_auth.py``).
 PROOFS_NEEDED: Final = b"proofs needed"
 # and this has all libraries of functions (``kvstore/state/libraries.py``),
 LIBRARIES: Final = b"libraries"

@@ -22,7 +22,7 @@ from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv
 from kvstore.state.payload import PLAIN, Envelope, Write, enclosed, in_words
-from raft.entries import DATA_BYTES_MAX
+from raft.core.entries import DATA_BYTES_MAX
 
 # What an EXEC may hold. It has to fit into one entry of the log, with some room for what stands around
 # it.

@@ -16,9 +16,9 @@ from kvstore.state.client_places import decode_places, encode_places, with_newco
 from kvstore.state.payload import IN_DATABASE, Write, encode_batches, encode_payload, in_words
 from kvstore.state.store import CLIENT_PLACES, DATABASES_AGREED, PROOFS_NEEDED, KeyValueStore
 from kvstore.version import CLIENT_PLACES_LEVEL, PROGRAM
-from raft.clock import ClusterClock
-from raft.membership import MemberId, Membership
-from raft.messages import Program
+from raft.apply.cluster_clock import ClusterClock
+from raft.core.membership import MemberId, Membership
+from raft.core.messages import Program
 
 PURGE_KEYS_MAX: Final = 500  # by one PURGE, which takes some ms: all clients wait meanwhile
 # One of the cluster's own texts: the member id that ``kvstore/service/announced.py`` is about.
@@ -26,7 +26,7 @@ ANNOUNCED_MASTER: Final = b"announced master"
 
 
 class Peers(Protocol):
-    """The part of ``raft.peers.Peers`` that is needed here."""
+    """The part of ``raft.driver.peers.Peers`` that is needed here."""
 
     def programs(self) -> Sequence[Program]: ...
 

@@ -12,7 +12,7 @@ Rule 1: the network behaves like TCP: bytes may be late or never arrive, but the
 What is sent over a link that is cut waits, and arrives when the link heals, unless somebody gives
 up before.
 Rule 2: ``lose`` and ``repeat`` concern whole frames between nodes. TCP would do neither, but nodes
-must bear both, because connections break (``raft/links.py``).
+must bear both, because connections break (``raft/transport/links.py``).
 Rule 3: when a node's process has died, connections to it are refused here too. By that the others
 learn of its death.
 """
@@ -35,7 +35,7 @@ from itertools import islice, takewhile
 from pathlib import Path
 from typing import Final
 
-from raft.frames import PREFIX_BYTES, Hello, decode_handshake, handshake_bytes_after
+from raft.transport.frames import PREFIX_BYTES, Hello, decode_handshake, handshake_bytes_after
 
 log = logging.getLogger(__name__)
 

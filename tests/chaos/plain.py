@@ -7,7 +7,7 @@ end what was done, and how often.
 Rule 1: a client gets an error only if its own node ended, or had found no majority for the time limit, or
 if the test broke the connection. Who asks late in an outage is not told later than the others, so the time
 counts from the client's last answer. It may also get ``UNKNOWN`` if its node was sent a state that hides what
-became of the write (``raft/writes.py``, rule 3).
+became of the write (``raft/requests/pending_writes.py``, rule 3).
 Rule 2: what was acknowledged is done once. What was refused is not done. Anything else is done at most once.
 Rule 3: scripts and transactions also count in a key that they share, at all nodes. It holds the number of
 those that were done.

@@ -24,7 +24,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import free_ports
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
-from raft.frames import Hello, encode_handshake
+from raft.transport.frames import Hello, encode_handshake
 from tests.chaos import runner, workloads
 from tests.chaos.classes import CLASSES
 from tests.chaos.links import CLIENT, INSIDE, OUTSIDE, Network, Weather

@@ -18,7 +18,7 @@ from typing import Final
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import kv_store_server
-from raft import disk_log
+from raft.storage import wal
 from tests.crash_points.failpoint_server import DISK, trouble_disk
 
 # About an SD card.
@@ -44,11 +44,11 @@ def troubled(write: Write, directory: Path) -> Write:
 def main() -> int:
     directory = Path(os.environ[DISK])
     trouble_disk(directory)
-    disk = vars(disk_log)["system_disk"](directory)
+    disk = vars(wal)["system_disk"](directory)
     disk = replace(disk, pwrite=troubled(disk.pwrite, directory))
     if disk.pwrite_durably is not None:
         disk = replace(disk, pwrite_durably=troubled(disk.pwrite_durably, directory))
-    vars(disk_log)["system_disk"] = lambda _directory: disk
+    vars(wal)["system_disk"] = lambda _directory: disk
     return kv_store_server.main()
 
 

@@ -39,17 +39,18 @@ sys.path.insert(0, str(ROOT))
 
 import kv_store_server  # noqa: E402
 from kvstore.state import snapshots as state_snapshots  # noqa: E402
-from raft import disk_log, snapshots  # noqa: E402
-from raft.applier import Applier  # noqa: E402
-from raft.core import RaftCore  # noqa: E402
-from raft.disk import Disk, system_disk  # noqa: E402
-from raft.disk_format import SECTOR_BYTES  # noqa: E402
-from raft.driver import Driver  # noqa: E402
-from raft.links import PeerLink  # noqa: E402
-from raft.log_writer import LogWriter  # noqa: E402
-from raft.messages import AppendEntries, Message  # noqa: E402
-from raft.ready import Role  # noqa: E402
-from raft.writes import Writes  # noqa: E402
+from raft.apply.applier import Applier  # noqa: E402
+from raft.core.consensus import RaftCore  # noqa: E402
+from raft.core.messages import AppendEntries, Message  # noqa: E402
+from raft.core.ready import Role  # noqa: E402
+from raft.driver import snapshots
+from raft.driver.driver import Driver  # noqa: E402
+from raft.driver.log_writer import LogWriter  # noqa: E402
+from raft.requests.pending_writes import Writes  # noqa: E402
+from raft.storage import wal
+from raft.storage.disk import Disk, system_disk  # noqa: E402
+from raft.storage.wal_format import SECTOR_BYTES  # noqa: E402
+from raft.transport.links import PeerLink  # noqa: E402
 
 VARIABLE = "KV_TEST_FAILPOINT"
 DISK = "KV_TEST_DISK"
@@ -58,8 +59,8 @@ TORN = "append torn"
 OPERATIONS = ("append", "vote", "drop_before", "reset", "save_identity", "_create_segment")
 DISK_CALLS = ("pwrite", "fdatasync", "fsync", "rename", "unlink")
 METHODS: dict[str, type] = {
-    "ReplicationLog.append": disk_log.ReplicationLog,
-    "ReplicationLog.reset": disk_log.ReplicationLog,
+    "ReplicationLog.append": wal.ReplicationLog,
+    "ReplicationLog.reset": wal.ReplicationLog,
     "Driver._on_durable": Driver,
     "LogWriter._write": LogWriter,
     "Applier._apply": Applier,
@@ -138,8 +139,8 @@ class Failpoint:
         calls = {call: self._watched(call, getattr(disk, call)) for call in DISK_CALLS}
         assert calls.keys() <= {field.name for field in fields(disk)}
         faulty = replace(disk, **calls)
-        vars(disk_log)["system_disk"] = lambda _directory: faulty
-        log = disk_log.ReplicationLog
+        vars(wal)["system_disk"] = lambda _directory: faulty
+        log = wal.ReplicationLog
         for name in OPERATIONS:
             if name != "vote":
                 setattr(log, name, self._named(name, getattr(log, name)))
@@ -222,7 +223,7 @@ def trouble_disk(directory: Path) -> None:
     troubled = replace(disk, pwrite=pwrite, fdatasync=fdatasync)
     if disk.pwrite_durably is not None:
         troubled = replace(troubled, pwrite_durably=pwrite_durably)
-    vars(disk_log)["system_disk"] = lambda _directory: troubled
+    vars(wal)["system_disk"] = lambda _directory: troubled
 
 
 if __name__ == "__main__":

@@ -25,9 +25,9 @@ from kvstore.protocol.replies import Reply
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import position_of
 from kvstore.state.store import KeyValueStore
-from raft.disk_log import ReplicationLog
-from raft.entries import EntryKind
-from raft.founding import fit_log
+from raft.core.entries import EntryKind
+from raft.driver.bootstrap import fit_log
+from raft.storage.wal import ReplicationLog
 from tests.crash_points.failpoint_server import VARIABLE
 from tests.crash_points.power_loss import DiskDirectory, compile_recorder, contents, fill, seen
 from tests.crash_points.test_crash_points import (

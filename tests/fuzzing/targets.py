@@ -54,20 +54,8 @@ from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_rows import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from raft import disk_log
-from raft.disk_format import SEGMENT_HEADER_BYTES, DataDirError, encode_record, scan
-from raft.entries import Entry, HardState, encode_entries
-from raft.frames import (
-    PREFIX_BYTES,
-    FrameError,
-    Hello,
-    Refused,
-    decode_handshake,
-    encode_handshake,
-    encode_message,
-    handshake_bytes_after,
-)
-from raft.messages import (
+from raft.core.entries import Entry, HardState, encode_entries
+from raft.core.messages import (
     AppendEntries,
     AppendReply,
     HashReport,
@@ -78,7 +66,19 @@ from raft.messages import (
     SnapshotChunk,
     VoteRequest,
 )
-from raft.tls import Certificates, TlsSocket
+from raft.storage import wal
+from raft.storage.wal_format import SEGMENT_HEADER_BYTES, DataDirError, encode_record, scan
+from raft.transport.frames import (
+    PREFIX_BYTES,
+    FrameError,
+    Hello,
+    Refused,
+    decode_handshake,
+    encode_handshake,
+    encode_message,
+    handshake_bytes_after,
+)
+from raft.transport.tls import Certificates, TlsSocket
 from tests.fuzzing.mutations import mutated
 from tests.kvstore.test_resp import replies_of
 from tests.kvstore.test_server import Baseline, exchange, receive_all
@@ -438,7 +438,7 @@ class Log(_OnDisk):
 
     def open(self) -> None:
         super().open()
-        disk_log._ZEROS_BYTES = 2048
+        wal._ZEROS_BYTES = 2048
         batches = ([entry(1)], entries(2, 3), [entry(4, data=b"x" + bytes(700))], entries(5, 9))
         self._logs = []
         for number, segment_bytes_max in enumerate((64 << 20, 300)):
@@ -454,7 +454,7 @@ class Log(_OnDisk):
             self._tails.append([*self._tails[-1][: batch[0].index - 1], *batch])
 
     def close(self) -> None:
-        disk_log._ZEROS_BYTES = 256 << 10
+        wal._ZEROS_BYTES = 256 << 10
         super().close()
 
     def make(self, rng: random.Random) -> bytes:

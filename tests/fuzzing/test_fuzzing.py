@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-import raft.frames
+import raft.transport.frames
 from tests.fuzzing.runner import Coverage, fuzz, main
 from tests.fuzzing.targets import TARGETS, Target
 
@@ -75,7 +75,7 @@ def test_runner_when_a_target_fails_then_it_keeps_the_input_and_says_how_to_repl
     def trusting(data: bytes, offset: int) -> list[object]:
         raise KeyError(data[offset])
 
-    monkeypatch.setattr(raft.frames, "decode_entries", trusting)
+    monkeypatch.setattr(raft.transport.frames, "decode_entries", trusting)
     options = ["--target", "frames", "--seconds", "20", "--seed", "1", "--findings", str(tmp_path)]
 
     assert main(options) == 1

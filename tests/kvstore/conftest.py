@@ -11,7 +11,7 @@ import pytest
 from kvstore.client import KVStoreClient
 from kvstore.manager.ports import free_ports
 from kvstore.server.listener import TCPServer
-from raft import machine
+from raft.core import state_machine
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.fake_cluster import FakeCluster
 from tests.support.prompt_node import PromptNode, serving
@@ -32,7 +32,7 @@ def server(node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
 @pytest.fixture
 def whole_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     """The store applies each entry in one go, however slow this machine is."""
-    monkeypatch.setattr(machine, "APPLY_S_MAX", 3600.0)
+    monkeypatch.setattr(state_machine, "APPLY_S_MAX", 3600.0)
 
 
 @pytest.fixture

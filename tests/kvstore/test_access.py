@@ -29,8 +29,8 @@ from kvstore.service.service import Service
 from kvstore.state.payload import encode_payload
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
-from raft.tls import Certificates
-from raft.waiting import Pending
+from raft.requests.pending import Pending
+from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import LineConnection, eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, serving

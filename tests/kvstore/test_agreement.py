@@ -19,8 +19,8 @@ from kvstore.state import exactly_once, state_rows
 from kvstore.state.payload import encode_words
 from kvstore.state.store import LEVEL_1, Agreement, KeyValueStore
 from kvstore.version import PROGRAM, UNIX_DEADLINES_LEVEL, USERS_LEVEL
-from raft.errors import NewerProgramNeededError, NoLeaderError, NotLeaderError
-from raft.membership import Member
+from raft.core.errors import NewerProgramNeededError, NoLeaderError, NotLeaderError
+from raft.core.membership import Member
 from tests.support.prompt_node import PromptNode, Talk, agree_on
 from tests.support.states import NOW, flush, load, open_db, read_one, snapshot, state, write
 

@@ -21,8 +21,8 @@ from kvstore.service.announced import (
 from kvstore.service.discovery import known_primary
 from kvstore.state.upkeep import ANNOUNCED_MASTER, announcement
 from kvstore.version import PROGRAM
-from raft.membership import Identity, Member, MemberId
-from raft.ready import Role
+from raft.core.membership import Identity, Member, MemberId
+from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 from tests.support.cluster import ENDLESS_TIMERS, Cluster, eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, serving

@@ -27,8 +27,8 @@ from kvstore.state.slow_log import SlowLog
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import Basis
 from kvstore.version import PROGRAM
-from raft.errors import NoLeaderError
-from raft.waiting import Pending
+from raft.core.errors import NoLeaderError
+from raft.requests.pending import Pending
 from tests.support.cluster import PATIENCE_S, Cluster, RespConnection, eventually
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import write

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.errors import NoPrimaryError
 from kvstore.service.cluster_commands import backup, open_copy
-from raft.errors import NoLeaderError
+from raft.core.errors import NoLeaderError
 
 
 def test_backup_when_a_secondary_is_asked_then_it_first_gets_all_that_was_answered() -> None:

@@ -14,8 +14,8 @@ from kvstore.manager.backups import verify
 from kvstore.node import backup_schedule
 from kvstore.node.backup_schedule import BackupSchedule, is_chosen
 from kvstore.state.store import KeyValueStore
-from raft.membership import Identity, Member
-from raft.messages import FIRST_PROGRAM
+from raft.core.membership import Identity, Member
+from raft.core.messages import FIRST_PROGRAM
 from raft.status import MemberStatus, NodeStatus
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.states import NOW, flush, open_db, snapshot, write_numbered

@@ -16,7 +16,7 @@ from kvstore.server import batch
 from kvstore.server.listener import TCPServer
 from kvstore.state.payload import decode_payload
 from kvstore.version import PROGRAM
-from raft.waiting import Pending
+from raft.requests.pending import Pending
 from tests.raft.support.waits import in_thread
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, connect

@@ -12,8 +12,8 @@ from kvstore.state.client_places import PLACES, decode_places, with_newcomers
 from kvstore.state.store import CLIENT_PLACES
 from kvstore.state.upkeep import places_due
 from kvstore.version import CLIENT_PLACES_LEVEL
-from raft.clock import ClusterClock
-from raft.membership import Member, Membership
+from raft.apply.cluster_clock import ClusterClock
+from raft.core.membership import Member, Membership
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import write
 

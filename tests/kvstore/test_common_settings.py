@@ -19,7 +19,7 @@ from kvstore.service.redis_settings import SETTABLE
 from kvstore.state.payload import encode_payload, encode_words
 from kvstore.state.store import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
-from raft.entries import Entry, EntryKind
+from raft.core.entries import Entry, EntryKind
 from tests.support.cluster import SHORT_TIMERS, Cluster, ask
 from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, serving
 

@@ -16,7 +16,7 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import SETTINGS, AddressNotHereError, ConfigError, Settings
 from kvstore.settings.parsing import FIELDS, merged_flags, parse_settings, parse_size, service_links
 from kvstore.settings.validation import check_files
-from raft.config import TICK_S
+from raft.core.config import TICK_S
 from tests.raft.support.certificates import make_certificates
 
 

@@ -30,14 +30,14 @@ from kvstore.service.clients import Client
 from kvstore.state.payload import encode_payload
 from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.version import PROGRAM
-from raft.callers import Callers
-from raft.clock import ClusterClock
-from raft.disk_log import ReplicationLog
-from raft.errors import NoLeaderError, NotLeaderError
-from raft.listener import PeerListener
-from raft.membership import Member
-from raft.messages import ClockReport
-from raft.waiting import Pending
+from raft.apply.cluster_clock import ClusterClock
+from raft.core.errors import NoLeaderError, NotLeaderError
+from raft.core.membership import Member
+from raft.core.messages import ClockReport
+from raft.requests.pending import Pending
+from raft.requests.tracker import Callers
+from raft.storage.wal import ReplicationLog
+from raft.transport.listener import PeerListener
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, serving
 

@@ -18,9 +18,9 @@ from kvstore.server.listener import TCPServer
 from kvstore.service.clients import Client
 from kvstore.service.unread import UnreadElements
 from kvstore.version import PROGRAM
-from raft.errors import OutcomeUnknownError
-from raft.sockets import Receiver
-from raft.waiting import Pending
+from raft.core.errors import OutcomeUnknownError
+from raft.requests.pending import Pending
+from raft.transport.sockets import Receiver
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
 from tests.support.states import write

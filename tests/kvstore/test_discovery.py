@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from raft.membership import Member
-from raft.ready import Role
+from raft.core.membership import Member
+from raft.core.ready import Role
 from raft.status import NodeStatus
 from tests.support.prompt_node import PromptNode, Talk, client_of, serving
 

@@ -27,7 +27,7 @@ from kvstore.state.payload import PLAIN, enclosed, encode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
-from raft.errors import NewerProgramNeededError
+from raft.core.errors import NewerProgramNeededError
 from tests.support.program import ROOT
 from tests.support.states import apply_one, flush, load, open_db, read_one, write, write_lines
 

@@ -16,7 +16,7 @@ from kvstore.state.state_machine import StoreMachine
 from kvstore.state.transactions import encode_exec
 from kvstore.state.undelivered import Courier, name_of
 from kvstore.version import PROGRAM
-from raft.entries import Entry, EntryKind
+from raft.core.entries import Entry, EntryKind
 
 pytestmark = pytest.mark.usefixtures("whole_entries")
 

@@ -21,8 +21,8 @@ from kvstore.state.payload import PLAIN, Write, encode_words
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import CALLS_LEVEL, PROGRAM
-from raft.errors import OutcomeUnknownError
-from raft.waiting import Pending
+from raft.core.errors import OutcomeUnknownError
+from raft.requests.pending import Pending
 from tests.support.cluster import PATIENCE_S
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import read_one, write

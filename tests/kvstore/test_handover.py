@@ -23,7 +23,7 @@ from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES, KeyValueStore
 from kvstore.state.transactions import Basis, encode_exec
 from kvstore.version import HANDOVER_LEVEL, PROGRAM
-from raft.errors import NoLeaderError
+from raft.core.errors import NoLeaderError
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 

@@ -23,9 +23,9 @@ from kvstore.shards import SLOTS, Shard, ShardNode
 from kvstore.state.handover import HANDOVER, Handover
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
-from raft.membership import Identity
+from raft.core.membership import Identity
 from raft.status import NodeStatus
-from raft.tls import Certificates
+from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
 from tests.support.prompt_node import PromptNode, agree_on, serving
 from tests.support.states import write

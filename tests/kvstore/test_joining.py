@@ -31,12 +31,12 @@ from kvstore.service.cluster_commands import move
 from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import parse_settings
-from raft.disk_log import ReplicationLog
-from raft.frames import Refused, encode_handshake
-from raft.handshake import receive_handshake
-from raft.membership import Identity, Member, Membership, new_id
-from raft.questions import ASK_TIMEOUT_S
-from raft.trust import Trust
+from raft.core.membership import Identity, Member, Membership, new_id
+from raft.storage.wal import ReplicationLog
+from raft.transport.admin_requests import ASK_TIMEOUT_S
+from raft.transport.frames import Refused, encode_handshake
+from raft.transport.handshake import receive_handshake
+from raft.transport.peer_auth import Trust
 
 HERE, THERE, ELSEWHERE = (Address(f"10.0.0.{number}", 6379) for number in (1, 2, 3))
 ME = LoneNode("node1", "b1", may_found=True)

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from kvstore.manager.ports import free_ports
-from raft.disk_log import ReplicationLog
-from raft.membership import Identity, new_id
+from raft.core.membership import Identity, new_id
+from raft.storage.wal import ReplicationLog
 from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.node.kept_log import ROOM_BYTES, KeptLog, remove_old
 from kvstore.state.past import Base
-from raft.kept_log import kept_stretches
+from raft.storage.log_archive import kept_stretches
 
 NOW_S = 1_700_000_000
 SIZE_BYTES = 1000

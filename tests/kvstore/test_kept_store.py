@@ -16,8 +16,8 @@ from kvstore.service.cluster_commands import backup
 from kvstore.state import snapshots as state_snapshots
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
-from raft.messages import SnapshotChunk, SnapshotOutcome
-from raft.waiting import Pending
+from raft.core.messages import SnapshotChunk, SnapshotOutcome
+from raft.requests.pending import Pending
 from tests.raft.support.kept import Kept, no_room
 from tests.support.prompt_node import PromptNode
 

@@ -10,7 +10,7 @@ import pytest
 from kvstore.client.login import Login, parse_nodes
 from kvstore.manager.reports import ManagerError
 from kvstore.manager.transfer import take_over
-from raft.sockets import listen
+from raft.transport.sockets import listen
 from tests.support.fake_cluster import closed_address
 
 

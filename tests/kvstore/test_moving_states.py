@@ -18,16 +18,16 @@ from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
 from kvstore.state.state_rows import StateHeader
 from kvstore.state.store import KeyValueStore
-from raft.disk_log import ReplicationLog
-from raft.entries import HardState
-from raft.founding import begin_log_after, found_cluster
-from raft.membership import MemberId, Membership, Snapshot
-from raft.messages import (
+from raft.core.entries import HardState
+from raft.core.membership import MemberId, Membership, Snapshot
+from raft.core.messages import (
     Message,
     SnapshotChunk,
     SnapshotOutcome,
 )
-from raft.snapshots import StateKeeper
+from raft.driver.bootstrap import begin_log_after, found_cluster
+from raft.driver.snapshots import StateKeeper
+from raft.storage.wal import ReplicationLog
 from tests.raft.support.log_files import VOTE, entry, open_log
 from tests.raft.support.raft_servers import member
 from tests.support.states import TERM, flush, open_db, snapshot, state, write, write_lines

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import kvstore.state.store
-import raft.applier
+import raft.apply.applier
 import raft.node
-import raft.questions
+import raft.transport.admin_requests
 from kvstore.errors import BadRequestError
 from kvstore.errors import BusyError as NotNowError
 from kvstore.protocol.replies import Reply
@@ -20,15 +20,15 @@ from kvstore.service.cluster_commands import change_members
 from kvstore.state.payload import encode_words
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM
-from raft.errors import (
+from raft.core.errors import (
     BusyError,
     NotLeaderError,
     OutcomeUnknownError,
 )
-from raft.machine import APPLY_S_MAX
-from raft.membership import Member, new_id
-from raft.messages import FIRST_PROGRAM
-from raft.peers import Peers
+from raft.core.membership import Member, new_id
+from raft.core.messages import FIRST_PROGRAM
+from raft.core.state_machine import APPLY_S_MAX
+from raft.driver.peers import Peers
 from tests.raft.support.trio import ENDLESS, QUICK, making
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 from tests.support.states import read_one
@@ -232,7 +232,7 @@ def test_add_member_when_it_is_of_program_0_1_0_then_it_is_let_in_if_all_work_at
 
     At a higher level it would end at the first entry, and as a voter take the majority with it.
     """
-    monkeypatch.setattr(raft.questions, "ASK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(raft.transport.admin_requests, "ASK_TIMEOUT_S", 0.1)
     trio = make_trio(count=1)
     newcomer = trio.place("n9")
     leader = trio.leader()

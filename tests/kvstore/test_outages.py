@@ -13,9 +13,9 @@ import pytest
 from kvstore.state.store import KeyValueStore
 from kvstore.state.upkeep import due_payloads
 from kvstore.version import PROGRAM
-from raft.clock import STEP_MS, ClusterClock
-from raft.membership import Membership
-from raft.messages import Program
+from raft.apply.cluster_clock import STEP_MS, ClusterClock
+from raft.core.membership import Membership
+from raft.core.messages import Program
 from tests.support.states import NOW, read_one, write
 
 NAMES = "abc"

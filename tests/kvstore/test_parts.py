@@ -16,8 +16,8 @@ from kvstore.state.snapshots import load_copy
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_rows import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
-from raft import parts
-from raft.entries import Entry, EntryKind, Part, encode_entries
+from raft.core import chunks
+from raft.core.entries import Entry, EntryKind, Part, encode_entries
 from tests.support.left_members import entries, second, write_member
 from tests.support.states import NOW, TERM, flush, load, open_db, snapshot
 
@@ -27,8 +27,8 @@ VALUE = bytes(range(200))
 def log() -> list[Entry]:
     """Five short entries, three parts, and their end, which the leader appended in second 9."""
     command = encode_payload(NOW, [b"SET", b"k", VALUE, b"PX", b"60000"])
-    its_parts, (end,) = parts.cut(7, [command], long_bytes=0, part_bytes=100)
-    long = [*its_parts, parts.with_time(Part(end), NOW + 9000)]
+    its_parts, (end,) = chunks.cut(7, [command], long_bytes=0, part_bytes=100)
+    long = [*its_parts, chunks.with_time(Part(end), NOW + 9000)]
     return [*entries(1, 5), *(Entry(i, 1, EntryKind.PART, data) for i, data in enumerate(long, 6))]
 
 

@@ -33,8 +33,8 @@ from kvstore.service.clients import Client
 from kvstore.service.service import Service
 from kvstore.state.payload import decode_payload
 from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
-from raft.errors import NoLeaderError, OutcomeUnknownError, RaftError
-from raft.waiting import Pending
+from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
+from raft.requests.pending import Pending
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, connect
 from tests.support.states import read_one, write

@@ -12,7 +12,7 @@ import pytest
 from kvstore import KVStoreClient, client, errors, lock, login
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
-from raft.membership import Member
+from raft.core.membership import Member
 from raft.status import MemberStatus
 from tests.support.cluster import ask
 from tests.support.program import ROOT

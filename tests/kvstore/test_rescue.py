@@ -10,7 +10,7 @@ from kvstore.state.payload import encode_payload
 from kvstore.state.rescue import apply_log
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-from raft.entries import Entry, EntryKind, encode_entries
+from raft.core.entries import Entry, EntryKind, encode_entries
 from tests.support.states import (
     MEMBERSHIP,
     NOW,

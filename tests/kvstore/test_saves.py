@@ -18,7 +18,7 @@ from kvstore.service.saves import parse_points
 from kvstore.state import rdb_snapshot
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM
-from raft.errors import NoLeaderError
+from raft.core.errors import NoLeaderError
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import write

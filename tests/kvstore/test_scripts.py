@@ -34,7 +34,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.service import statistics
 from kvstore.state.payload import IN_DATABASE
 from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
-from raft.errors import NoLeaderError
+from raft.core.errors import NoLeaderError
 from tests.support.cluster import PATIENCE_S, LineConnection, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.rdb_values import VALUES

@@ -17,10 +17,10 @@ from kvstore import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.errors import NoPrimaryError
 from kvstore.manager import certificates
-from raft.frames import Hello, encode_handshake, encode_message
-from raft.handshake import receive_handshake
-from raft.membership import new_id
-from raft.messages import VoteRequest
+from raft.core.membership import new_id
+from raft.core.messages import VoteRequest
+from raft.transport.frames import Hello, encode_handshake, encode_message
+from raft.transport.handshake import receive_handshake
 from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import SHORT_TIMERS, Cluster
 

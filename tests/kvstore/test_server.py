@@ -26,7 +26,7 @@ from kvstore.errors import BadRequestError, KVError
 from kvstore.manager.ports import free_ports
 from kvstore.node.health import FIRST_WORD_S, HealthChecks
 from kvstore.server.connection import close_gently
-from raft.membership import Identity, Member, Membership
+from raft.core.membership import Identity, Member, Membership
 from tests.support.cluster import (
     PATIENCE_S,
     SHORT_TIMERS,

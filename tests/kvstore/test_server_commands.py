@@ -13,7 +13,7 @@ import redis
 
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
-from raft.membership import Member
+from raft.core.membership import Member
 from raft.status import MemberStatus
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore import sockets
 from kvstore.sockets import leaves_unread
-from raft.sockets import listen
+from raft.transport.sockets import listen
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from kvstore.state.payload import encode_payload
 from kvstore.state.store import HISTORY_ENTRIES, KeyValueStore
 from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
-from raft.errors import NewerProgramNeededError
+from raft.core.errors import NewerProgramNeededError
 from tests.support.program import ROOT
 from tests.support.states import apply_one, read_one
 

@@ -27,8 +27,8 @@ from kvstore.state.state_machine import StoreMachine, restore_backup
 from kvstore.state.store import LIBRARIES
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
-from raft.entries import Entry, EntryKind
-from raft.membership import Membership, Snapshot
+from raft.core.entries import Entry, EntryKind
+from raft.core.membership import Membership, Snapshot
 from tests.support.states import copy_directory
 
 pytestmark = pytest.mark.usefixtures("whole_entries")

@@ -17,7 +17,7 @@ from kvstore.node.task_limit import TaskLimit
 from kvstore.server.http_port import HttpPort
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import listen_at
-from raft.sockets import listen
+from raft.transport.sockets import listen
 from tests.support.cluster import PATIENCE_S
 from tests.support.prompt_node import PromptNode, connect, serving
 

@@ -27,8 +27,8 @@ from kvstore.settings.parsing import parse_settings
 from kvstore.settings.validation import SOCKET_PATH_BYTES_MAX
 from kvstore.sockets import leaves_unread
 from kvstore.version import PROGRAM
-from raft.libc import IS_LINUX
-from raft.sockets import AddressError, has_closed
+from raft.transport.sockets import AddressError, has_closed
+from raft.util.libc import IS_LINUX
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.single_node import SingleNode

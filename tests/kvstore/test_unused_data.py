@@ -21,9 +21,9 @@ from kvstore.node.unused_data import sibling_warning
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG
 from kvstore.settings.parsing import parse_settings
-from raft.disk_log import ReplicationLog
-from raft.membership import Identity, Member, new_id
-from raft.trust import Trust
+from raft.core.membership import Identity, Member, new_id
+from raft.storage.wal import ReplicationLog
+from raft.transport.peer_auth import Trust
 from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
 from tests.support.program import ROOT
 

@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.errors import KVError
 from kvstore.server.listener import TCPServer
-from raft.membership import Member
-from raft.ready import Role
+from raft.core.membership import Member
+from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 from tests.support.cluster import Cluster, RespConnection
 from tests.support.prompt_node import PromptNode, serving

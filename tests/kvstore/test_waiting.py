@@ -19,8 +19,8 @@ from kvstore.server.listener import TCPServer
 from kvstore.state.state_machine import commands_in
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM
-from raft.errors import AskAgainError, NoLeaderError
-from raft.waiting import Pending
+from raft.core.errors import AskAgainError, NoLeaderError
+from raft.requests.pending import Pending
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked, client_of
 from tests.support.states import write

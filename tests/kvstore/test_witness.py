@@ -23,7 +23,7 @@ from kvstore.manager.table import verdict
 from kvstore.node.backup_schedule import is_chosen
 from kvstore.settings.config import EXIT_CONFIG, ConfigError
 from kvstore.settings.parsing import parse_settings
-from raft.membership import Identity, Member
+from raft.core.membership import Identity, Member
 from raft.status import MemberStatus, NodeStatus
 from tests.support.cluster import SHORT_TIMERS, Cluster, Process
 

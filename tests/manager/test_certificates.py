@@ -30,7 +30,7 @@ from kvstore.client.login import Login
 from kvstore.manager import certificates, client_port
 from kvstore.manager.reports import ManagerError
 from kvstore.settings.address import Address
-from raft.tls import Certificates, TlsFiles, TlsSocket
+from raft.transport.tls import Certificates, TlsFiles, TlsSocket
 
 # Who signs whom, and for how many days.
 ENDS = {

@@ -29,7 +29,7 @@ from kvstore.manager.import_record import ImportRecord
 from kvstore.manager.ports import free_ports
 from kvstore.manager.reports import ManagerError
 from kvstore.settings.address import Address
-from raft.json_input import DEPTH_MAX
+from raft.util.json_input import DEPTH_MAX
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES as RDB_VALUES
 

@@ -29,7 +29,7 @@ class Mutant(NamedTuple):
 READS_WITHOUT_A_LEASE: Final = Mutant(
     "reads-without-a-lease",
     "a primary answers reads by itself, though it has no lease",
-    "raft/callers.py",
+    "raft/requests/tracker.py",
     "        needs_round = not self._lease.is_valid() and (\n",
     "        needs_round = False and (\n",
 )
@@ -72,7 +72,7 @@ MUTANTS: Final = (
     Mutant(
         "replaced-entries-come-back",
         "a segment that is kept for restores counts with entries that were replaced",
-        "raft/disk_log.py",
+        "raft/storage/wal.py",
         "*self._index.span(number))",
         "segment.first_index, self.last_index)",
         "tests/raft/test_kept_log.py::"
@@ -82,7 +82,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-votes-for-any-log",
         "a witness, having no data, votes for a log behind its own",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)\n",
         "        up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)\n        up_to_date |= self.is_witness\n",
         "tests/raft/test_witness.py::test_witness_votes_only_for_a_log_as_good_as_its_own",
@@ -91,7 +91,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-never-stands",
         "a witness does not stand, though only its log can win",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "            elif self.may_campaign:\n",
         "            elif self.may_campaign and not self.is_witness:\n",
         "tests/raft/test_witness.py::test_witness_hands_over_as_soon_as_one_has_its_log",
@@ -100,7 +100,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-leads-on",
         "a witness stays the leader",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "            if (successor := self.leadership.successor()) is not None:\n",
         "            if (successor := None) is not None:\n",
         seed=3,
@@ -108,7 +108,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-takes-writes",
         "a witness that leads takes writes",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        return self.role is Role.LEADER and not self.is_witness\n",
         "        return self.role is Role.LEADER\n",
         "tests/raft/test_witness.py::test_witness_that_leads_takes_no_write_no_read_and_no_change",
@@ -117,7 +117,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-waits-for-a-commit",
         "a witness hands over only when its log is committed",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        if not able or self.now_ticks",
         "        if not able or self.log.commit_index < last_index or self.now_ticks",
         "tests/raft/test_witness.py::test_witness_hands_over_although_nothing_is_committed",
@@ -125,7 +125,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-asks-only-one",
         "a witness asks the same server to take over again and again",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        progress[chosen].asked_ticks = self.now_ticks\n",
         "",
         "tests/raft/test_witness.py::test_witness_asks_the_others_in_turn_if_none_takes_over",
@@ -133,7 +133,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-sends-a-state",
         "a witness sends its empty state to a follower that is far behind",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        if self._is_witness:\n",
         "        if False:\n",
         "tests/raft/test_witness.py::test_witness_sends_no_state_and_says_which_node_to_start",
@@ -142,7 +142,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-is-an-heir",
         "the leadership is handed to a witness",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        voters = self.membership.full.voters\n",
         "        voters = self.membership.voters\n",
         "tests/raft/test_witness.py::test_nobody_hands_over_to_a_witness",
@@ -151,7 +151,7 @@ MUTANTS: Final = (
     Mutant(
         "two-witnesses",
         "a second witness is let in",
-        "raft/membership.py",
+        "raft/core/membership.py",
         "member.witness and newcomer.witness:",
         "False:",
         "tests/raft/test_witness.py::test_cluster_has_one_witness_at_most_and_a_voter_with_data",
@@ -159,7 +159,7 @@ MUTANTS: Final = (
     Mutant(
         "data-leaves-with-the-leader",
         "the only full voter that has all may remove itself",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "changed.witness_id is not None and not self.leadership.keeps_state(changed):",
         "False:",
         "tests/raft/test_witness.py::test_last_voter_that_has_all_data_does_not_leave",
@@ -167,7 +167,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-by-the-membership",
         "a witness that a change leaves out takes itself for a full server",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        return self.role is Role.LEADER and not self.is_witness\n",
         "        return self.role is Role.LEADER and self.membership.witness_id != self.member_id\n",
         "tests/raft/test_witness.py::test_witness_hands_over_although_a_change_leaves_it_out",
@@ -175,7 +175,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-drops-what-others-need",
         "a witness cuts its log while no full server leads",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        return not self.is_witness or self.serving_id is not None\n",
         "        return True\n",
         "tests/raft/test_witness.py::test_witness_drops_its_log_only_while_a_full_server_leads",
@@ -183,7 +183,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-keeps-no-log",
         "a witness drops all of its log whenever it saves its position",
-        "raft/snapshots.py",
+        "raft/driver/snapshots.py",
         "witness.TAIL_ENTRIES_MAX if",
         "0 if",
         "tests/raft/test_witness_replicas.py::test_witness_keeps_its_newest_log_when_it_saves_its_position",
@@ -191,7 +191,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-sets-the-time",
         "a witness that leads makes its guess the cluster's time",
-        "raft/applier.py",
+        "raft/apply/applier.py",
         "self._core.leads and entries",
         'self._core.role == "LEADER" and entries',
         "tests/raft/test_witness.py::test_witness_never_sets_the_time",
@@ -199,7 +199,7 @@ MUTANTS: Final = (
     Mutant(
         "failure-tolerated-without-data",
         "a full voter that needs a state counts as a reserve",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "            tolerated = min(tolerated, len(whole))\n",
         "",
         "tests/raft/test_witness.py::test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state",
@@ -207,7 +207,7 @@ MUTANTS: Final = (
     Mutant(
         "witness-named-as-leader",
         "callers are sent to a witness that leads",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        return None if self.leader_id == witness_id else self.leader_id\n",
         "        return self.leader_id\n",
         "tests/raft/test_witness.py::test_nobody_names_a_witness_as_the_leader",
@@ -217,7 +217,7 @@ MUTANTS: Final = (
     Mutant(
         "vote-not-saved",
         "the log saves the term, but not the vote",
-        "raft/disk_format.py",
+        "raft/storage/wal_format.py",
         '        voted_for = (hard_state.voted_for or "").encode()\n',
         '        voted_for = b""\n',
         "tests/raft/test_disk_log.py::test_append_when_only_the_hard_state_changes_then_the_latest_is_kept",
@@ -225,7 +225,7 @@ MUTANTS: Final = (
     Mutant(
         "term-and-vote-apart",
         "the log saves the term and the vote in two writes",
-        "raft/disk_log.py",
+        "raft/storage/wal.py",
         "        begin = size_bytes = 0\n",
         "        if hard_state is not None:\n"
         "            self._append_record(HardState(hard_state.term, None), [])\n"
@@ -235,7 +235,7 @@ MUTANTS: Final = (
     Mutant(
         "vote-forgotten",
         "a server that steps down forgets its vote of this term",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        if term > self.term:\n",
         "        self.voted_for = None\n        if term > self.term:\n",
         seed=1,
@@ -243,7 +243,7 @@ MUTANTS: Final = (
     Mutant(
         "votes-counted-by-message",
         "a vote that arrives twice counts as two votes",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        self._votes[voter] = granted  # by voter, so that a repeated answer counts once\n",
         "        unheard = [v for v in self.membership.voters if v not in self._votes]\n"
         "        self._votes[unheard[0] if voter in self._votes and unheard else voter] = granted\n",
@@ -253,7 +253,7 @@ MUTANTS: Final = (
     Mutant(
         "pre-vote-without-log-check",
         "a pre-vote is granted without comparing the logs",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "            granted = up_to_date and message.term > self.term and",
         "            granted = message.term > self.term and",
         "tests/raft/test_core_thesis.py::test_pre_vote_is_denied_to_a_log_that_is_less_up_to_date",
@@ -262,7 +262,7 @@ MUTANTS: Final = (
     Mutant(
         "no-pre-vote",
         "a server that was cut off comes back with a higher term, and ends a leadership that works",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "                self._campaign(pre_vote=True)\n",
         "                self._campaign(pre_vote=False)\n",
         seed=2,
@@ -270,7 +270,7 @@ MUTANTS: Final = (
     Mutant(
         "timeout-not-random",
         "all election timeouts are equal, so that votes are split again and again",
-        "raft/election_timer.py",
+        "raft/core/election_timer.py",
         "self._rng.randint(low, high)",
         "low",
         seed=1,
@@ -278,7 +278,7 @@ MUTANTS: Final = (
     Mutant(
         "timer-runs-on-after-a-vote",
         "a server that has just given its vote stands against its candidate",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "                self._timer.put_off()\n",
         "",
         seed=1,
@@ -286,7 +286,7 @@ MUTANTS: Final = (
     Mutant(
         "majority-enough-after-a-start",
         "a server that has just started, and may have forgotten who leads, stands by a majority",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        if self._needs_all and not all(map(self._votes.get, self.membership.voters)):\n"
         "            return  # a leader may live; all are asked again soon\n",
         "",
@@ -295,7 +295,7 @@ MUTANTS: Final = (
     Mutant(
         "start-never-over",
         "a server goes on asking all voters after its start, though it has heard a leader",
-        "raft/election_timer.py",
+        "raft/core/election_timer.py",
         "        self.elapsed_ticks = 0\n        self._start_ticks = 0\n",
         "        self.elapsed_ticks = 0\n",
         "tests/raft/test_core_thesis.py::test_server_that_has_heard_a_leader_since_its_start_waits_for_the_timeout",
@@ -303,7 +303,7 @@ MUTANTS: Final = (
     Mutant(
         "all-asked-only-once",
         "a server that has just started asks all voters once, when some links are not up yet",
-        "raft/election_timer.py",
+        "raft/core/election_timer.py",
         "        self._pause_ticks = self._draw_pause()\n",
         "        self._start_ticks = 0\n",
         "tests/raft/test_core_thesis.py::test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeout_counts",
@@ -311,7 +311,7 @@ MUTANTS: Final = (
     Mutant(
         "all-stand-at-once",
         "all followers that learn of the leader's death stand for election at the same moment",
-        "raft/election_timer.py",
+        "raft/core/election_timer.py",
         "            wait += self._rank * apart\n",
         "",
         "tests/raft/test_core_thesis.py::test_followers_campaign_one_after_the_other_soon_after_the_leaders_death",
@@ -319,7 +319,7 @@ MUTANTS: Final = (
     Mutant(
         "leader-without-a-majority",
         "a leader that hears no majority goes on leading",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        if not self.membership.has_quorum(self.leadership.answering):\n",
         "        if not self.membership:\n",
         "tests/raft/test_core_thesis.py::test_leader_that_no_majority_answers_steps_down_within_the_minimum_timeout",
@@ -329,7 +329,7 @@ MUTANTS: Final = (
     Mutant(
         "old-term-committed-by-counting",
         "a leader commits an entry of an older term by counting its copies (figure 8 of the paper)",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        if index >= self.leadership.first_index:\n",
         "        if index > 0:\n",
         "tests/raft/test_core.py::test_leader_commits_only_entries_of_its_own_term_by_counting",
@@ -338,7 +338,7 @@ MUTANTS: Final = (
     Mutant(
         "own-copy-counted-too-early",
         "a leader counts its own copy of an entry before its disk has it",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "for each in self._voters], self.log.stable_index)",
         "for each in self._voters], self.log.last_index)",
         seed=2,
@@ -346,7 +346,7 @@ MUTANTS: Final = (
     Mutant(
         "truncated-always",
         "a follower cuts its log at each append, also where the entries agree",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "            if not self.log.matches(entry.index, entry.term):\n",
         "            if entry.index > self.log.commit_index:\n",
         "tests/raft/test_core.py::test_conflicting_entries_are_replaced_with_all_that_follow",
@@ -355,7 +355,7 @@ MUTANTS: Final = (
     Mutant(
         "commit-beyond-the-verified",
         "a follower commits up to the end of its log, also entries that the leader has not verified",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
         "tests/raft/test_core.py::test_follower_commits_no_further_than_the_message_verified",
@@ -364,7 +364,7 @@ MUTANTS: Final = (
     Mutant(
         "match-goes-back",
         "a late answer lowers the match index of a follower",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        self.match_index = max(self.match_index, index)\n",
         "        self.match_index = index\n",
         "tests/raft/test_core.py::test_match_index_never_goes_back",
@@ -373,7 +373,7 @@ MUTANTS: Final = (
     Mutant(
         "stale-answer-counted",
         "a leader takes the answer to an append of its earlier leadership for one of this",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        elif message.term < self.term:\n",
         "        elif message.term < self.term and not isinstance(message, AppendReply):\n",
         "tests/raft/test_core.py::test_replies_of_an_older_term_are_ignored",
@@ -382,7 +382,7 @@ MUTANTS: Final = (
     Mutant(
         "old-round-answered",
         "the refusal of an append of an older term confirms a heartbeat round of this one",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "self.term, False, 0, 0)",
         'self.term, False, 0, getattr(message, "round", 0))',
         seed=14,
@@ -390,7 +390,7 @@ MUTANTS: Final = (
     Mutant(
         "loss-not-noticed",
         "a leader does not report a follower that lacks entries which it had acknowledged",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "                self._note_loss(reply.sender, progress)\n",
         "                pass\n",
         "tests/raft/test_core.py::test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more",
@@ -398,7 +398,7 @@ MUTANTS: Final = (
     Mutant(
         "loss-believed-too-early",
         "a leader takes an old refusal for the loss of acknowledged entries",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "            if reply.round > progress.matched_round:\n",
         "            if reply:\n",
         "tests/raft/test_core.py::test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more",
@@ -408,7 +408,7 @@ MUTANTS: Final = (
     Mutant(
         "read-before-own-commit",
         "a new leader answers reads before it has committed an entry of its own term",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        return max(self.log.commit_index, self.leadership.first_index)\n",
         "        return self.log.commit_index\n",
         "tests/raft/test_core_thesis.py::test_read_waits_for_an_entry_of_the_own_term_to_be_committed",
@@ -417,7 +417,7 @@ MUTANTS: Final = (
     Mutant(
         "read-without-asking",
         "a leader answers reads by a round that began before they arrived",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        return self._wanted_round\n",
         "        return self._wanted_round - 1\n",
         "tests/raft/test_core_thesis.py::test_read_waits_for_a_round_that_started_after_it_arrived",
@@ -426,7 +426,7 @@ MUTANTS: Final = (
     Mutant(
         "read-round-not-awaited",
         "a leader starts a heartbeat round for a read, but does not wait for the answers",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        return self._majority([each.acked_round for each in self._voters], self.round)\n",
         "        return self.round\n",
         seed=5,
@@ -434,7 +434,7 @@ MUTANTS: Final = (
     Mutant(
         "read-though-deposed",
         "what a majority has confirmed to a leader still counts when it has stepped down",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "            self.leadership = Leadership(self.member_id, self.config, self.log, self._notices)\n        self.role",
         "            self.leadership.progress.clear()\n        self.role",
         "tests/raft/test_core_thesis.py::test_leadership_when_it_ends_then_nothing_of_it_is_left_for_the_next",
@@ -442,7 +442,7 @@ MUTANTS: Final = (
     Mutant(
         "lease-not-awaited",
         "a new leader answers while the lease of the old one may still run",
-        "raft/reads.py",
+        "raft/requests/read_index.py",
         "        return self.is_enabled and self._clock() < self._wait_until_s\n",
         "        return False\n",
         "tests/raft/test_node.py::test_lease_when_a_new_leader_is_elected_then_it_waits_until_the_old_lease_has_run_out",
@@ -451,7 +451,7 @@ MUTANTS: Final = (
     Mutant(
         "lease-too-long",
         "a lease is longer than an election timeout",
-        "raft/reads.py",
+        "raft/requests/read_index.py",
         "    FRACTION = 0.8\n",
         "    FRACTION = 3.0\n",
         "tests/raft/test_reads.py::test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered",
@@ -459,7 +459,7 @@ MUTANTS: Final = (
     Mutant(
         "lease-from-the-answer",
         "a lease begins when a majority has answered, not when it was asked",
-        "raft/reads.py",
+        "raft/requests/read_index.py",
         "            _, began_s = self._started.popleft()\n"
         "            self._valid_until_s = began_s +",
         "            self._started.popleft()\n            self._valid_until_s = self._clock() +",
@@ -468,7 +468,7 @@ MUTANTS: Final = (
     Mutant(
         "lease-renewed-without-a-round",
         "a lease is renewed without a new heartbeat round",
-        "raft/reads.py",
+        "raft/requests/read_index.py",
         "        if self._noted_round < leadership.round:\n",
         "        if not self._started or self._started[-1][0] < leadership.round:\n",
         "tests/raft/test_reads.py::test_lease_is_not_renewed_by_a_round_that_was_answered_before",
@@ -476,7 +476,7 @@ MUTANTS: Final = (
     Mutant(
         "lease-outlives-leadership",
         "a lease goes on after the leadership has ended",
-        "raft/reads.py",
+        "raft/requests/read_index.py",
         "            self._valid_until_s = 0.0\n",
         "",
         "tests/raft/test_reads.py::test_lease_ends_with_the_leadership",
@@ -485,7 +485,7 @@ MUTANTS: Final = (
     Mutant(
         "members-changed-before-own-commit",
         "a new leader changes the membership before it has committed an entry of its own term",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.membership_is_settled\n",
         "tests/raft/test_core_members.py::test_membership_does_not_change_before_an_entry_of_the_own_term_is_committed",
@@ -494,7 +494,7 @@ MUTANTS: Final = (
     Mutant(
         "members-changed-twice-at-once",
         "a leader begins a change of membership while another one is under way",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.committed_in_own_term\n",
         seed=1,
@@ -502,7 +502,7 @@ MUTANTS: Final = (
     Mutant(
         "members-not-rolled-back",
         "a change of membership stays in force though its entry was truncated",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        self._memberships.truncate_from(index)\n        self._use_latest_membership()\n",
         "",
         "tests/raft/test_core_members.py::test_membership_is_rolled_back_when_its_entry_is_truncated",
@@ -511,7 +511,7 @@ MUTANTS: Final = (
     Mutant(
         "members-removed-too-early",
         "a server believes that it was removed before that is committed",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "self._memberships.is_removed(self.log.commit_index)\n",
         "self._memberships.is_removed(self.log.last_index)\n",
         "tests/raft/test_core_members.py::test_leader_that_removes_itself_steps_down_when_that_is_committed",
@@ -520,7 +520,7 @@ MUTANTS: Final = (
     Mutant(
         "members-without-majority",
         "a change of membership is made after which too few voters answer",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        if not changed.has_quorum(answering):\n",
         "        if not answering:\n",
         "tests/raft/test_core_members.py::test_removal_that_would_leave_too_few_who_answer_is_refused",
@@ -528,7 +528,7 @@ MUTANTS: Final = (
     Mutant(
         "removed-leader-counts-itself",
         "a leader that removes itself still counts its own copy",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        if self._has_vote:\n            reached.append(own)\n",
         "        reached.append(own)\n",
         seed=4,
@@ -536,7 +536,7 @@ MUTANTS: Final = (
     Mutant(
         "removed-leader-stays",
         "a leader goes on leading a cluster from which it was removed",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "            if not self._has_vote and self.membership_is_settled:\n",
         "            if not self.membership.members:\n",
         seed=25,
@@ -544,7 +544,7 @@ MUTANTS: Final = (
     Mutant(
         "removed-server-not-told",
         "nobody tells a removed server, which asks for votes for ever",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        if self.term and self.membership.get(member_id) is None:\n",
         "        if not self.membership.members:\n",
         seed=1,
@@ -552,7 +552,7 @@ MUTANTS: Final = (
     Mutant(
         "learner-votes",
         "a learner counts in majorities",
-        "raft/membership.py",
+        "raft/core/membership.py",
         "        voters = tuple(m.member_id for m in self.members if m.voter)\n",
         "        voters = tuple(m.member_id for m in self.members)\n",
         "tests/raft/test_core_members.py::test_learner_and_stranger_never_campaign",
@@ -561,7 +561,7 @@ MUTANTS: Final = (
     Mutant(
         "learner-promoted-at-once",
         "a learner gets its vote before it has caught up",
-        "raft/learners.py",
+        "raft/core/learners.py",
         "    if progress.match_index < progress.catch_up_index or not progress.match_index:\n",
         "    if not progress.match_index:\n",
         "tests/raft/test_core_members.py::test_learner_that_holds_only_a_part_is_not_promoted",
@@ -569,7 +569,7 @@ MUTANTS: Final = (
     Mutant(
         "silent-learner-kept",
         "a learner with a mistyped address stays a member for ever",
-        "raft/learners.py",
+        "raft/core/learners.py",
         "            return membership.without_member(member.member_id)\n",
         "            return None\n",
         seed=4,
@@ -577,7 +577,7 @@ MUTANTS: Final = (
     Mutant(
         "member-sought-at-its-old-address",
         "a member that has moved is looked for where the log's last change still has it",
-        "raft/membership.py",
+        "raft/core/membership.py",
         "        return [m for m in self.members if (m.member_id, m.host, m.peer_port) not in known]\n",
         "        return [m for m in self.members if m not in former.members or not known]\n",
         "tests/raft/test_node.py::test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_still_reached",
@@ -585,7 +585,7 @@ MUTANTS: Final = (
     Mutant(
         "transfer-too-early",
         "the target of a transfer is told to stand before it has all entries",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        if self.leadership.progress[target].match_index == self.log.last_index:\n",
         "        if target:\n",
         "tests/raft/test_core_transfer.py::test_target_is_told_only_when_it_has_everything_and_all_is_committed",
@@ -593,7 +593,7 @@ MUTANTS: Final = (
     Mutant(
         "transfer-accepts-writes",
         "a leader accepts writes while it hands over the leadership",
-        "raft/core.py",
+        "raft/core/consensus.py",
         '            raise NoLeaderError("the leadership is being handed over; try again")\n',
         "            pass\n",
         "tests/raft/test_core_transfer.py::test_nothing_new_is_accepted_while_it_lasts",
@@ -601,7 +601,7 @@ MUTANTS: Final = (
     Mutant(
         "transfer-forgets-own-disk",
         "a transfer stops when it is the leader's own disk that completes the majority",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "                self._go_on_with_transfer()\n",
         "",
         "tests/raft/test_core_transfer.py::test_target_is_told_when_the_leaders_own_disk_completes_the_majority",
@@ -609,7 +609,7 @@ MUTANTS: Final = (
     Mutant(
         "transfer-never-given-up",
         "a leader waits for ever for a target that does not take over",
-        "raft/leadership.py",
+        "raft/core/leadership.py",
         "        if self.now_ticks - self.heir_since_ticks >= self.config.election_ticks_min:\n",
         "        if self.now_ticks < 0:\n",
         "tests/raft/test_core_transfer.py::test_leader_goes_on_if_the_target_does_not_take_over",
@@ -617,7 +617,7 @@ MUTANTS: Final = (
     Mutant(
         "members-changed-during-a-transfer",
         "a leader gives a learner its vote while it hands over the leadership, and dies of that",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        elif self._may_change_membership:\n",
         "        elif self.committed_in_own_term and self.membership_is_settled:\n",
         "tests/raft/test_core_members.py::test_learner_waits_for_its_vote_while_the_leadership_is_handed_over",
@@ -626,7 +626,7 @@ MUTANTS: Final = (
     Mutant(
         "log-not-synced",
         "an append returns without a sync",
-        "raft/disk_log.py",
+        "raft/storage/wal.py",
         "        write_all(self._disk.pwrite, fd, data, offset)\n"
         "        self._disk.fdatasync(fd)\n",
         "        write_all(self._disk.pwrite, fd, data, offset)\n",
@@ -635,7 +635,7 @@ MUTANTS: Final = (
     Mutant(
         "log-written-without-dsync",
         "the call that writes and syncs at once does not ask for the sync",
-        "raft/disk.py",
+        "raft/storage/disk.py",
         "os.pwritev(fd, [data], offset, os.RWF_DSYNC)",
         "os.pwritev(fd, [data], offset, 0)",
         "tests/raft/test_disk_log.py::test_append_when_one_call_writes_and_syncs_then_each_write_asks_for_that",
@@ -643,7 +643,7 @@ MUTANTS: Final = (
     Mutant(
         "log-used-after-a-failed-sync",
         "the log accepts appends after a sync has failed",
-        "raft/disk_log.py",
+        "raft/storage/wal.py",
         "        if self._broken:\n",
         "        if False:\n",
         "tests/raft/test_disk_log.py::test_append_when_the_disk_fails_then_every_further_append_is_refused",
@@ -651,7 +651,7 @@ MUTANTS: Final = (
     Mutant(
         "log-write-tried-again",
         "a write that met a broken disk is tried once more, and believed",
-        "raft/disk_log.py",
+        "raft/storage/wal.py",
         "                if error.errno not in NOT_SUPPORTED:\n                    raise\n",
         "",
         "tests/raft/test_disk_log.py::test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_done_anew",
@@ -659,7 +659,7 @@ MUTANTS: Final = (
     Mutant(
         "log-name-not-synced",
         "the directory is not synced when a segment of the log is created",
-        "raft/disk_log.py",
+        "raft/storage/wal.py",
         "        self._sync_directory()\n        self._segments[sequence]",
         "        self._segments[sequence]",
         "tests/raft/test_disk_log.py::test_append_when_a_segment_is_begun_then_it_is_durable_before_its_first_record",
@@ -667,7 +667,7 @@ MUTANTS: Final = (
     Mutant(
         "log-tear-not-synced",
         "a torn end of the log is cut off, but the cut is not synced",
-        "raft/disk_recovery.py",
+        "raft/storage/wal_recovery.py",
         "        self._disk.fsync(fd)\n",
         "",
         "tests/raft/test_disk_log_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
@@ -675,7 +675,7 @@ MUTANTS: Final = (
     Mutant(
         "log-checksum-unchecked",
         "a record of the log is believed without its checksum",
-        "raft/disk_format.py",
+        "raft/storage/wal_format.py",
         "            if crc32(payload) != payload_crc:\n",
         "            if len(payload) != length:\n",
         "tests/raft/test_disk_log_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
@@ -684,7 +684,7 @@ MUTANTS: Final = (
     Mutant(
         "log-damage-taken-for-a-tear",
         "a wrong checksum in the log is taken for a torn end, and cut off",
-        "raft/disk_format.py",
+        "raft/storage/wal_format.py",
         "                raise _judge_payload(path, offset + at, payload, data_end)\n",
         '                raise TornRecordError(offset + at, "torn")\n',
         "tests/raft/test_disk_log_damage.py::test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut",
@@ -692,7 +692,7 @@ MUTANTS: Final = (
     Mutant(
         "log-tear-taken-for-damage",
         "a last record that lacks a sector stops the node",
-        "raft/disk_format.py",
+        "raft/storage/wal_format.py",
         "            if _is_zero(payload[at : at + SECTOR_BYTES]):\n",
         "            if not payload:\n",
         "tests/raft/test_disk_log_damage.py::test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut",
@@ -701,7 +701,7 @@ MUTANTS: Final = (
     Mutant(
         "sent-before-written",
         "a node sends its answers before it has written what they promise",
-        "raft/log_writer.py",
+        "raft/driver/log_writer.py",
         "            with self._changing_disk:\n",
         "            self._on_durable.__self__.links.put(ready.messages)\n"
         "            with self._changing_disk:\n",
@@ -710,7 +710,7 @@ MUTANTS: Final = (
     Mutant(
         "replaced-entry-applied",
         "a node applies an entry from the disk that was replaced in memory",
-        "raft/applier.py",
+        "raft/apply/applier.py",
         "                last = min(self._core.log.commit_index, self._core.log.stable_index)\n",
         "                last = self._core.log.commit_index\n",
         "tests/raft/test_node_disk.py::test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds",
@@ -718,7 +718,7 @@ MUTANTS: Final = (
     Mutant(
         "unknown-told-as-not-done",
         "a client is told that its write was not done, though the deposed leader can't know",
-        "raft/callers.py",
+        "raft/requests/tracker.py",
         'OutcomeUnknownError("this node lost the leadership")',
         'NoLeaderError("this node lost the leadership")',
         "tests/raft/test_node.py::test_propose_when_the_leader_is_cut_off_then_the_outcome_is_unknown",
@@ -726,7 +726,7 @@ MUTANTS: Final = (
     Mutant(
         "stop-says-not-done",
         "a node that stops says of a write which may be in the log that it was not done",
-        "raft/writes.py",
+        "raft/requests/pending_writes.py",
         "        return ended(failed, error) + ",
         "        return ended(failed, unsent_error) + ",
         "tests/raft/test_node.py::test_stop_when_a_write_waits_then_its_outcome_is_unknown",
@@ -734,7 +734,7 @@ MUTANTS: Final = (
     Mutant(
         "differing-state-serves-on",
         "a node whose state differs from the majority's goes on serving",
-        "raft/audit.py",
+        "raft/apply/hash_check.py",
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[0] == index and not state_hash:\n",
         "tests/raft/test_node.py::test_audit_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so",
@@ -743,7 +743,7 @@ MUTANTS: Final = (
     Mutant(
         "audit-mixes-questions",
         "a state hash counts for whichever index is asked about now",
-        "raft/audit.py",
+        "raft/apply/hash_check.py",
         "        if report.applied_index != index:\n"
         "            return []  # an answer to an older question\n",
         "",
@@ -752,7 +752,7 @@ MUTANTS: Final = (
     Mutant(
         "audit-without-a-majority",
         "a leader stops serving as soon as one answer differs",
-        "raft/audit.py",
+        "raft/apply/hash_check.py",
         "        if all(voter in self._answers for voter in membership.voters):\n",
         "        if self._answers:\n",
         seed=1,
@@ -760,7 +760,7 @@ MUTANTS: Final = (
     Mutant(
         "audit-stops-the-leader-too",
         "a leader that finds a difference in another's state stops serving as well",
-        "raft/audit.py",
+        "raft/apply/hash_check.py",
         "                self._judge(index, value)\n",
         '                self._stop_serving("mistrust", "")\n',
         seed=1,
@@ -768,7 +768,7 @@ MUTANTS: Final = (
     Mutant(
         "audit-verdict-at-any-index",
         "a verdict is compared with the last hash, whatever its index",
-        "raft/audit.py",
+        "raft/apply/hash_check.py",
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[1] != state_hash:\n",
         seed=5,
@@ -776,7 +776,7 @@ MUTANTS: Final = (
     Mutant(
         "audit-counts-an-old-hash",
         "a state hash that was reported to an earlier leader is counted",
-        "raft/inbox.py",
+        "raft/driver/inbox.py",
         "        if report.term != core.term:\n            return\n",
         "",
         "tests/raft/test_node.py::test_messages_of_an_old_term_are_not_believed",
@@ -784,7 +784,7 @@ MUTANTS: Final = (
     Mutant(
         "frame-checksum-unchecked",
         "a peer's frame is believed without its checksum",
-        "raft/frames.py",
+        "raft/transport/frames.py",
         "    if zlib.crc32(frame) != checksum:\n",
         "    if checksum < 0:\n",
         "tests/raft/test_frames.py::test_decoder_fed_a_frame_with_a_changed_byte_never_gives_a_message",
@@ -792,7 +792,7 @@ MUTANTS: Final = (
     Mutant(
         "frame-of-another-cluster",
         "a frame of another cluster, or for another member, is believed",
-        "raft/frames.py",
+        "raft/transport/frames.py",
         "        if frame[_IDS] != self._raw_ids:\n",
         "        if not frame:\n",
         "tests/raft/test_frames.py::test_decoder_fed_a_well_formed_frame_that_is_wrong_says_what",
@@ -801,7 +801,7 @@ MUTANTS: Final = (
     Mutant(
         "log-cut-before-the-state-is-saved",
         "the log is cut before the state that replaces it is on disk",
-        "raft/snapshots.py",
+        "raft/driver/snapshots.py",
         "                save()\n                self._saved_index = index\n",
         "                self._saved_index = index\n"
         "                self._drop_log()\n"
@@ -819,7 +819,7 @@ MUTANTS: Final = (
     Mutant(
         "state-with-later-members",
         "a state is saved with the membership of a later index",
-        "raft/driver.py",
+        "raft/driver/driver.py",
         "        membership_index, membership = self.core.membership_at(index)\n",
         "        membership_index, membership = self.core.membership_at(2**62)\n",
         "tests/raft/test_node.py::test_state_that_is_saved_has_the_membership_of_its_index",
@@ -827,7 +827,7 @@ MUTANTS: Final = (
     Mutant(
         "state-goes-back",
         "a node installs a state that is older than its own",
-        "raft/driver.py",
+        "raft/driver/driver.py",
         "            if self.applier.applied_index >= snapshot.index:\n                return False\n",
         "",
         "tests/raft/test_order.py::test_install_when_the_node_has_got_further_by_itself_then_nothing_is_changed",
@@ -835,7 +835,7 @@ MUTANTS: Final = (
     Mutant(
         "state-keeps-a-log-that-differs",
         "a log that differs from the installed state is kept",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "        if self.log.matches(index, term):\n",
         "        if index <= self.log.last_index:\n",
         "tests/raft/test_core_snapshot.py::test_log_that_differs_at_the_state_is_emptied",
@@ -843,7 +843,7 @@ MUTANTS: Final = (
     Mutant(
         "restart-keeps-a-log-that-differs",
         "a restart keeps any log that is long enough, though it differs from the state",
-        "raft/founding.py",
+        "raft/driver/bootstrap.py",
         "    if index <= disk.last_index and disk.term_at(index) == position.term:\n",
         "    if index <= disk.last_index:\n",
         "tests/raft/test_order.py::test_log_when_it_differs_from_the_state_then_it_begins_anew_behind_it",
@@ -851,7 +851,7 @@ MUTANTS: Final = (
     Mutant(
         "state-keeps-old-memberships",
         "the memberships of a log outlive it when a state replaces the log",
-        "raft/core.py",
+        "raft/core/consensus.py",
         "            self._memberships.truncate_from(index + 1)\n",
         "",
         "tests/raft/test_core_snapshot.py::test_membership_in_a_log_that_differs_from_the_state_goes_with_it",
@@ -859,7 +859,7 @@ MUTANTS: Final = (
     Mutant(
         "state-without-membership",
         "a server that installs a state keeps the members that it knew before",
-        "raft/membership.py",
+        "raft/core/membership.py",
         "        self._changes = [(snapshot.membership_index, snapshot.membership), *later]\n",
         "",
         seed=5,
@@ -867,7 +867,7 @@ MUTANTS: Final = (
     Mutant(
         "log-base-without-term",
         "a log that was cut forgets the term of the last entry before it",
-        "raft/log.py",
+        "raft/core/log.py",
         "        self._run_starts[0] = base\n",
         "        self._run_starts[0], self._run_terms[0] = base, 0\n",
         seed=1,
@@ -875,7 +875,7 @@ MUTANTS: Final = (
     Mutant(
         "membership-cut-with-its-entry",
         "a log that was cut forgets the membership that is in force",
-        "raft/membership.py",
+        "raft/core/membership.py",
         "if change[0] >= base_index]",
         "if change[0] >= first_index]",
         seed=1,
@@ -883,7 +883,7 @@ MUTANTS: Final = (
     Mutant(
         "chunk-anywhere",
         "a chunk of a state is written without looking at its place",
-        "raft/snapshots.py",
+        "raft/driver/snapshots.py",
         "        if chunk.offset == incoming.writer.received_bytes:\n",
         "        if chunk:\n",
         "tests/kvstore/test_moving_states.py::test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written",
@@ -899,7 +899,7 @@ MUTANTS: Final = (
     Mutant(
         "chunks-mixed",
         "chunks of two transfers become one state",
-        "raft/snapshots.py",
+        "raft/driver/snapshots.py",
         "        if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:\n",
         "        if incoming is None:\n",
         "tests/kvstore/test_moving_states.py::test_chunk_of_another_transfer_begins_anew_and_the_old_one_is_refused",
@@ -907,7 +907,7 @@ MUTANTS: Final = (
     Mutant(
         "chunk-of-an-old-leader",
         "a chunk from an earlier leader is accepted",
-        "raft/inbox.py",
+        "raft/driver/inbox.py",
         "        if message.term != self._core.term:\n"
         "            return\n"
         "        keeper = self._driver.keeper\n"
@@ -921,7 +921,7 @@ MUTANTS: Final = (
     Mutant(
         "sending-outlives-leadership",
         "a node goes on sending its state after its leadership has ended",
-        "raft/snapshots.py",
+        "raft/driver/snapshots.py",
         "                self._over += self._outgoing.values()\n"
         "                self._outgoing.clear()\n",
         "",
@@ -1157,7 +1157,7 @@ MUTANTS: Final = (
     Mutant(
         "half-of-an-entry-saved",
         "a state is saved though the next entry is half applied",
-        "raft/applier.py",
+        "raft/apply/applier.py",
         "() if halt else entries",
         "() if halt or results else entries",
         "tests/raft/test_applier.py::test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is_finished",
@@ -1165,7 +1165,7 @@ MUTANTS: Final = (
     Mutant(
         "half-of-an-entry-left",
         "a node that stops leaves an entry half applied, and can't save its state",
-        "raft/applier.py",
+        "raft/apply/applier.py",
         "(self._stopping and not self._is_taken)",
         "(self._stopping and not self._unfinished)",
         "tests/raft/test_applier.py::test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished",
@@ -1211,7 +1211,7 @@ MUTANTS: Final = (
     Mutant(
         "secret-not-needed",
         "a node talks to others that do not know the cluster's secret",
-        "raft/trust.py",
+        "raft/transport/peer_auth.py",
         "        if must_prove or self.is_required():\n",
         "        if must_prove:\n",
         "tests/raft/test_trust.py::test_greeting_when_the_secrets_differ_then_it_fails_if_a_proof_is_needed",
@@ -1219,7 +1219,7 @@ MUTANTS: Final = (
     Mutant(
         "stranger-heard",
         "a caller that proves nothing may vote",
-        "raft/listener.py",
+        "raft/transport/listener.py",
         "        if not hello.number and self.trust.is_required():\n",
         "        if False:\n",
         "tests/raft/test_trust.py::test_listener_when_a_caller_proves_nothing_then_it_objects",
@@ -1277,7 +1277,7 @@ MUTANTS: Final = (
     Mutant(
         "part-counted-twice",
         "a part that is proposed again is joined twice",
-        "raft/parts.py",
+        "raft/core/chunks.py",
         "        if offset == begun.received_bytes:\n",
         "        if offset <= begun.received_bytes:\n",
         "tests/raft/test_parts.py::test_part_counts_only_where_the_last_one_ended",
@@ -1285,7 +1285,7 @@ MUTANTS: Final = (
     Mutant(
         "end-without-its-parts",
         "a command is done although some of its parts are missing",
-        "raft/parts.py",
+        "raft/core/chunks.py",
         "        return begun is not None and begun.received_bytes == begun.size_bytes\n",
         "        return begun is not None\n",
         "tests/raft/test_parts.py::test_end_without_all_its_parts_does_nothing",
@@ -1293,7 +1293,7 @@ MUTANTS: Final = (
     Mutant(
         "end-within-a-batch",
         "what is joined depends on how many entries are applied at a time",
-        "raft/parts.py",
+        "raft/core/chunks.py",
         "takewhile(lambda entry: not _is_end(entry), entries[1:])",
         "entries[1:]",
         "tests/raft/test_parts.py::test_result_depends_neither_on_batches_nor_on_a_restart",
@@ -1310,7 +1310,7 @@ MUTANTS: Final = (
     Mutant(
         "long-command-at-its-first-time",
         "a long write says when it set out, so its key ends too early",
-        "raft/long_writes.py",
+        "raft/requests/chunked_writes.py",
         "        pending.commands, pending.needs_stamp = rest, True  # it will be later by then\n",
         "        pending.commands = rest\n",
         "tests/raft/test_long_writes.py::test_long_command_gets_the_time_of_its_end",
@@ -1318,7 +1318,7 @@ MUTANTS: Final = (
     Mutant(
         "half-of-a-write-refused",
         "a write whose long command was dropped is refused, though its other commands are done",
-        "raft/long_writes.py",
+        "raft/requests/chunked_writes.py",
         "OutcomeUnknownError(text) if pending.results else BusyError(text)",
         "BusyError(text)",
         "tests/raft/test_long_writes.py::test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth",
@@ -1326,7 +1326,7 @@ MUTANTS: Final = (
     Mutant(
         "long-write-of-a-caller-who-is-gone",
         "a long write goes on under the next leader, and overwrites what its client has written since",
-        "raft/callers.py",
+        "raft/requests/tracker.py",
         "        for pending in self._long_writes.take_all():\n",
         "        for pending in ():\n",
         "tests/raft/test_long_writes.py::test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes",
@@ -1334,7 +1334,7 @@ MUTANTS: Final = (
     Mutant(
         "parts-before-all-know-them",
         "parts are proposed while members of an older version are there",
-        "raft/callers.py",
+        "raft/requests/tracker.py",
         "        if is_long and self._machine.protocol >= PARTS_PROTOCOL:\n",
         "        if is_long:\n",
         "tests/raft/test_long_writes.py::test_long_command_is_one_entry_until_all_members_know_parts",
@@ -1351,7 +1351,7 @@ MUTANTS: Final = (
     Mutant(
         "invited-by-a-stranger",
         "a new node enters the cluster of whoever dials it, without a proof of the secret",
-        "raft/listener.py",
+        "raft/transport/listener.py",
         '        if not inbound.is_proved and self.trust.is_required():\n            raise FrameError("it does not',
         '        if not self.trust:\n            raise FrameError("it does not',
         "tests/raft/test_replica.py::test_new_node_is_not_taken_by_a_cluster_that_lacks_its_secret",
@@ -1368,7 +1368,7 @@ MUTANTS: Final = (
     Mutant(
         "answer-to-an-earlier-question",
         "a secondary believes the primary's answer to a question of earlier reads",
-        "raft/follower_reads.py",
+        "raft/requests/follower_reads.py",
         "if question is None or (reply.term, reply.number) != (question.term, question.number):",
         "if question is None:",
         "tests/raft/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
@@ -1376,7 +1376,7 @@ MUTANTS: Final = (
     Mutant(
         "question-that-was-sent-already",
         "a read on a secondary uses the answer to a question that was sent before it",
-        "raft/follower_reads.py",
+        "raft/requests/follower_reads.py",
         "        return self._number + 1\n",
         "        return self._number + (self._question is None)\n",
         "tests/raft/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
@@ -1386,7 +1386,7 @@ MUTANTS: Final = (
     Mutant(
         "handed-on-at-a-heartbeat",
         "a node hands a write to the next leader as soon as it hears it, which may have the write",
-        "raft/forwarding.py",
+        "raft/requests/forwarding.py",
         "            self._term, self._number, self._stream = core.term, 0, 0\n",
         "            self._term, self._number, self._stream = core.term, 0, 0\n"
         "            writes._lose(core.term)\n",
@@ -1396,7 +1396,7 @@ MUTANTS: Final = (
     Mutant(
         "number-taken-twice",
         "a leader takes a parcel again that comes twice",
-        "raft/forwarding.py",
+        "raft/requests/forwarding.py",
         "        if number == taken + 1 and proposal.stream == stream:\n",
         "        if 0 < number <= taken + 1 and proposal.stream == stream:\n",
         "tests/raft/test_forwarding.py::test_leader_takes_each_number_once_and_in_order",
@@ -1405,7 +1405,7 @@ MUTANTS: Final = (
     Mutant(
         "proposal-for-another-leader-taken",
         "a leader takes a parcel that was for the leader before it",
-        "raft/forwarding.py",
+        "raft/requests/forwarding.py",
         "        if self._core.role is not Role.LEADER or proposal.term != self._core.term:\n",
         "        if self._core.role is not Role.LEADER or proposal.term > self._core.term:\n",
         "tests/raft/test_forwarding.py::test_leader_takes_only_what_is_for_its_own_term",
@@ -1414,7 +1414,7 @@ MUTANTS: Final = (
     Mutant(
         "stream-not-renewed",
         "after a broken link a follower hands its writes over again, and those of before still count",
-        "raft/forwarding.py",
+        "raft/requests/forwarding.py",
         "            self._stream += 1\n",
         "            pass\n",
         "tests/raft/test_forwarding.py::test_parcel_when_its_link_breaks_then_it_is_taken_once",
@@ -1423,7 +1423,7 @@ MUTANTS: Final = (
     Mutant(
         "mark-of-another-taken",
         "a follower takes the entries behind another's mark for its own writes",
-        "raft/writes.py",
+        "raft/requests/pending_writes.py",
         "                if entry.data.startswith(boot):\n",
         "                if entry.data:\n",
         "tests/raft/test_writes.py::test_parcel_when_another_mark_is_applied_then_it_is_still_on_its_way",
@@ -1440,7 +1440,7 @@ MUTANTS: Final = (
     Mutant(
         "half-done-again",
         "of a write that the last leader had in part, the next one gets all",
-        "raft/writes.py",
+        "raft/requests/pending_writes.py",
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
         "tests/raft/test_writes.py::test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others",
@@ -1449,7 +1449,7 @@ MUTANTS: Final = (
     Mutant(
         "half-done-refused",
         "a client is told that nothing was done, though the first of its commands were",
-        "raft/writes.py",
+        "raft/requests/pending_writes.py",
         "        pending.error = error if not pending.results else OutcomeUnknownError(str(error))\n",
         "        pending.error = error\n",
         "tests/raft/test_writes.py::test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unknown",
@@ -1457,7 +1457,7 @@ MUTANTS: Final = (
     Mutant(
         "received-state-says-not-done",
         "a node whose state was replaced says of its writes that they were not done",
-        "raft/writes.py",
+        "raft/requests/pending_writes.py",
         '            pending.error = OutcomeUnknownError("another node\'s state has it, if it was done")\n',
         "            pending.error = RaftError()\n",
         "tests/raft/test_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
@@ -1466,7 +1466,7 @@ MUTANTS: Final = (
     Mutant(
         "found-behind-newer",
         "a write that is found in the log late stands behind those of this node's own leadership",
-        "raft/writes.py",
+        "raft/requests/pending_writes.py",
         "        while position and self._placed[position - 1].term > term:\n",
         "        while position and self._placed[position - 1].term > term + 99:\n",
         "tests/raft/test_writes.py::test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered",
@@ -1475,7 +1475,7 @@ MUTANTS: Final = (
     Mutant(
         "time-of-the-first-try",
         "a write that is proposed again says when its client had asked, so its key ends too early",
-        "raft/writes.py",
+        "raft/requests/pending_writes.py",
         "        pending.needs_stamp = True  # the time that it says is old by now\n",
         "",
         "tests/raft/test_writes.py::test_write_that_has_waited_is_to_say_anew_what_time_it_is",
@@ -1483,7 +1483,7 @@ MUTANTS: Final = (
     Mutant(
         "read-index-of-an-earlier-leader",
         "a read at a secondary goes on with what the last leader has said",
-        "raft/callers.py",
+        "raft/requests/tracker.py",
         "        self.questions.clear()\n        self._begin_anew(self.reads.take())\n",
         "",
         seed=2,
@@ -1491,7 +1491,7 @@ MUTANTS: Final = (
     Mutant(
         "result-of-anothers-entry",
         "a client gets the result of an entry that has taken the place of its own",
-        "raft/writes.py",
+        "raft/requests/pending_writes.py",
         "(entry.term, entry.index) == (placed[0].term, placed[0].next)",
         "entry.index == placed[0].next",
         "tests/raft/test_writes.py::test_write_when_another_leaders_entry_stands_in_its_place_then_that_is_not_its_result",
@@ -1629,7 +1629,7 @@ MUTANTS: Final = (
     Mutant(
         "clock-of-the-primary",
         "cluster time is the primary's wall clock, or the last stamp where that is later",
-        "raft/clock.py",
+        "raft/apply/cluster_clock.py",
         "        return int(self._steady() + self._ahead_ms)\n",
         "        return max(self._wall(), self._last_stamp_ms)\n",
         "tests/raft/test_clock.py::test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before",
@@ -1638,7 +1638,7 @@ MUTANTS: Final = (
     Mutant(
         "clock-believes-itself",
         "after all nodes were down, time goes on by the new primary's wall clock alone",
-        "raft/clock.py",
+        "raft/apply/cluster_clock.py",
         "median_low([self._wall() - steady, *walls_ms])",
         "(self._wall() - steady)",
         "tests/raft/test_clock.py::test_time_after_all_were_down_is_the_median_of_what_the_wall_clocks_say",

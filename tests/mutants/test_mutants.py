@@ -83,13 +83,18 @@ def test_mutant_is_caught_by_each_of_its_tests(
 LOG = Mutant(
     "quick",
     "",
-    "raft/log.py",
+    "raft/core/log.py",
     "        return (last_term, last_index) >= (self.last_term, self.last_index)\n",
     "",
     "tests/raft/test_log.py::test_up_to_date_compares_last_terms_then_lengths",
 )
 CORE = Mutant(
-    "quick", "", "raft/core.py", "        assert self.role is Role.CANDIDATE\n", "", seed=0
+    "quick",
+    "",
+    "raft/core/consensus.py",
+    "        assert self.role is Role.CANDIDATE\n",
+    "",
+    seed=0,
 )
 
 

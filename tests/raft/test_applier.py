@@ -10,15 +10,15 @@ from typing import cast
 
 import pytest
 
-from raft.applier import Applier
-from raft.clock import ClusterClock
-from raft.disk_log import ReplicationLog
-from raft.entries import Entry
-from raft.machine import SnapshotReader, SnapshotWriter, StateMachine
-from raft.membership import Membership, Snapshot
-from raft.upkeep import INTERVAL_S
-from raft.waiting import Pending
-from raft.writes import Writes
+from raft.apply.applier import Applier
+from raft.apply.cluster_clock import ClusterClock
+from raft.core.entries import Entry
+from raft.core.membership import Membership, Snapshot
+from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
+from raft.driver.cron import INTERVAL_S
+from raft.requests.pending import Pending
+from raft.requests.pending_writes import Writes
+from raft.storage.wal import ReplicationLog
 from tests.raft.support.raft_servers import flush, lead, server
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 

@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
-from raft.callers import Callers
-from raft.config import NodeConfig
-from raft.ready import Role
-from raft.waiting import Pending
+from raft.core.config import NodeConfig
+from raft.core.ready import Role
+from raft.requests.pending import Pending
+from raft.requests.tracker import Callers
 
 STOP = b"stop"
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from raft.clock import STEP_MS, ClusterClock
+from raft.apply.cluster_clock import STEP_MS, ClusterClock
 
 HOUR_MS = 3_600_000
 BOOT_MS = 50_000  # how long the machine has run when a test begins

@@ -12,12 +12,12 @@ from itertools import pairwise
 
 import pytest
 
-from raft.core import RaftCore
-from raft.entries import Entry, EntryKind, HardState
-from raft.errors import NoLeaderError, NotLeaderError
-from raft.log import RaftLog
-from raft.messages import AppendReply, ImpossibleMessageError, VoteReply, VoteRequest
-from raft.ready import RaftConfig, Role
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.errors import NoLeaderError, NotLeaderError
+from raft.core.log import RaftLog
+from raft.core.messages import AppendReply, ImpossibleMessageError, VoteReply, VoteRequest
+from raft.core.ready import RaftConfig, Role
 from tests.raft.support.raft_servers import (
     CONFIG,
     Readers,

@@ -9,11 +9,11 @@ from dataclasses import replace
 
 import pytest
 
-from raft.core import RaftCore
-from raft.entries import Entry, EntryKind
-from raft.errors import BusyError
-from raft.membership import VOTERS_MAX, Member, Membership, Snapshot
-from raft.messages import (
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import BusyError
+from raft.core.membership import VOTERS_MAX, Member, Membership, Snapshot
+from raft.core.messages import (
     AppendEntries,
     AppendReply,
     Room,
@@ -23,7 +23,7 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.ready import Role, SnapshotDue
+from raft.core.ready import Role, SnapshotDue
 from tests.raft.support.raft_servers import (
     CONFIG,
     Readers,

@@ -9,13 +9,13 @@ import random
 
 import pytest
 
-from raft import leadership
-from raft.core import RaftCore
-from raft.entries import Entry, EntryKind, HardState
-from raft.errors import BusyError
-from raft.log import RaftLog, entry_bytes
-from raft.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
-from raft.ready import EntriesOnDisk, RaftConfig, Role
+from raft.core import leadership
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.errors import BusyError
+from raft.core.log import RaftLog, entry_bytes
+from raft.core.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
+from raft.core.ready import EntriesOnDisk, RaftConfig, Role
 from tests.raft.support.raft_servers import (
     CONFIG,
     SimDisk,

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from raft.core import RaftCore
-from raft.entries import Entry, EntryKind, HardState
-from raft.leadership import ProgressState
-from raft.membership import Membership, Snapshot
-from raft.messages import (
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.leadership import ProgressState
+from raft.core.membership import Membership, Snapshot
+from raft.core.messages import (
     AppendEntries,
     AppendReply,
     SnapshotChunk,
@@ -23,7 +23,7 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.ready import EntriesOnDisk, Role, SnapshotDue
+from raft.core.ready import EntriesOnDisk, Role, SnapshotDue
 from tests.raft.support.raft_servers import (
     CONFIG,
     SimDisk,

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from raft.core import RaftCore
-from raft.election_timer import DEAD_LEADER_ATTEMPTS_MAX
-from raft.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
-from raft.ready import RaftConfig, Role
+from raft.core.consensus import RaftCore
+from raft.core.election_timer import DEAD_LEADER_ATTEMPTS_MAX
+from raft.core.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
+from raft.core.ready import RaftConfig, Role
 from tests.raft.support.raft_servers import (
     CONFIG,
     Readers,

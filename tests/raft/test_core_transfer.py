@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from raft.core import RaftCore
-from raft.errors import BusyError, NoLeaderError
-from raft.messages import AppendReply, Message, Room, TimeoutNow, VoteReply, VoteRequest
-from raft.ready import Role
+from raft.core.consensus import RaftCore
+from raft.core.errors import BusyError, NoLeaderError
+from raft.core.messages import AppendReply, Message, Room, TimeoutNow, VoteReply, VoteRequest
+from raft.core.ready import Role
 from tests.raft.support.raft_servers import (
     CONFIG,
     acknowledge,

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raft import disk, libc
+from raft.storage import disk
+from raft.util import libc
 
 
 def test_new_file_when_somebody_has_put_a_link_there_then_it_is_not_followed(

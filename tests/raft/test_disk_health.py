@@ -8,14 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft.disk_health import (
+from raft.core.messages import Room
+from raft.storage.disk_health import (
     DISK_FLOOR_BYTES,
     DISK_RESERVE_BYTES,
     DISK_WARNING_BYTES,
     RECOVERY_FACTOR,
     DiskHealth,
 )
-from raft.messages import Room
 
 
 @pytest.mark.parametrize(

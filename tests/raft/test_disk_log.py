@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from raft import disk_format, disk_log
-from raft.disk import Disk, DiskRefusesError
-from raft.disk_format import CorruptLogError, DataDirLockedError
-from raft.disk_index import DiskIndex
-from raft.disk_log import Recovered, ReplicationLog
-from raft.entries import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, HardState
-from raft.membership import Member, Membership
+from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, HardState
+from raft.core.membership import Member, Membership
+from raft.storage import wal, wal_format
+from raft.storage.disk import Disk, DiskRefusesError
+from raft.storage.wal import Recovered, ReplicationLog
+from raft.storage.wal_format import CorruptLogError, DataDirLockedError
+from raft.storage.wal_index import DiskIndex
 from tests.raft.support.log_files import (
     IDENTITY,
     VOTE,
@@ -311,7 +311,7 @@ def test_append_when_one_call_writes_and_syncs_then_each_write_asks_for_that(
         is_first = len(flags) == 1  # a short write, then the rest
         return write(fd, [buffers[0][:50]] if is_first else buffers, offset, flag)
 
-    monkeypatch.setattr("raft.disk.file_system_type", lambda _path: 0xEF53)  # as ext4
+    monkeypatch.setattr("raft.storage.disk.file_system_type", lambda _path: 0xEF53)  # as ext4
     with open_log(tmp_path, fsync=True) as log:
         monkeypatch.setattr(os, "pwritev", pwritev)
         log.append(VOTE, entries(1, 3))
@@ -325,7 +325,7 @@ def test_append_when_the_file_has_zeros_then_they_are_written_over(tmp_path: Pat
 
     So does the first write after a restart, because recovery finds the zeros again.
     """
-    zeros_bytes = disk_log._ZEROS_BYTES
+    zeros_bytes = wal._ZEROS_BYTES
     segment_bytes_max = 2 * zeros_bytes + 1000
     data_bytes = {4: zeros_bytes, 5: zeros_bytes // 2, 6: zeros_bytes // 2}
     sizes_bytes: list[int] = []
@@ -474,7 +474,7 @@ def test_append_when_any_of_its_turns_finds_no_room_then_the_log_is_whole_when_i
     segment_bytes_max: int,
 ) -> None:
     """The disk may have taken a part of the refused record, and the next attempt begins earlier."""
-    monkeypatch.setattr(disk_log, "_BATCH_BYTES_MAX", 2500)
+    monkeypatch.setattr(wal, "_BATCH_BYTES_MAX", 2500)
     batch = [entry(index, 5, bytes([index]) * 1000) for index in range(2, 8)]
     calls = -100
 
@@ -602,7 +602,7 @@ def test_open_when_in_use_by_this_process_then_refused(tmp_path: Path) -> None:
 def test_open_when_in_use_by_another_process_then_refused_until_it_is_gone(tmp_path: Path) -> None:
     """The message names the process. A killed process leaves no lock behind."""
     program = (
-        "import sys; from pathlib import Path; from raft.disk_log import ReplicationLog;"
+        "import sys; from pathlib import Path; from raft.storage.wal import ReplicationLog;"
         "log = ReplicationLog(Path(sys.argv[1])); print('open', flush=True); sys.stdin.read()"
     )
     command = [sys.executable, "-c", program, str(tmp_path)]
@@ -646,7 +646,7 @@ def test_open_when_records_are_longer_than_a_piece_then_they_are_read_whole(
 ) -> None:
     """Recovery reads a file in pieces. It does not matter where one ends."""
     write_log(tmp_path, entries(1, 40), [entry(41)], entries(42, 43), [entry(44, data=b"x" * 3000)])
-    monkeypatch.setattr(disk_format, "_READ_BYTES", read_bytes)
+    monkeypatch.setattr(wal_format, "_READ_BYTES", read_bytes)
 
     recovered = recover(tmp_path)
     assert recovered.tail[:-1] == tuple(entries(1, 43))

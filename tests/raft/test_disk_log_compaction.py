@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from raft.disk import DiskRefusesError
-from raft.disk_log import Recovered, ReplicationLog
-from raft.entries import Entry, EntryKind, HardState
-from raft.membership import Member, Membership
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.membership import Member, Membership
+from raft.storage.disk import DiskRefusesError
+from raft.storage.wal import Recovered, ReplicationLog
 from tests.raft.support.log_files import (
     VOTE,
     PowerLossDisk,

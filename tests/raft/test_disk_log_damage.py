@@ -8,9 +8,9 @@ from typing import cast
 
 import pytest
 
-from raft import disk_format, disk_log
-from raft.disk_format import CorruptLogError, UnknownFormatError
-from raft.entries import Entry, EntryKind, HardState
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.storage import wal, wal_format
+from raft.storage.wal_format import CorruptLogError, UnknownFormatError
 from tests.raft.support.log_files import (
     WatchedDisk,
     append_raw,
@@ -31,7 +31,7 @@ FLIPS = (0x01, 0x80, 0xFF)
 @pytest.fixture(autouse=True)
 def few_zeros(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes files so short that a test can damage each of their bytes."""
-    monkeypatch.setattr(disk_log, "_ZEROS_BYTES", 5 * SECTOR_BYTES)
+    monkeypatch.setattr(wal, "_ZEROS_BYTES", 5 * SECTOR_BYTES)
 
 
 def put(path: Path, offset: int, data: bytes) -> None:
@@ -345,9 +345,9 @@ def test_open_when_a_segments_vote_is_no_text_then_refused(tmp_path: Path) -> No
     write_log(tmp_path, entries(1, 2))
     segment = segments(tmp_path)[0]
     data = segment.read_bytes()
-    fields = data[: disk_format.SEGMENT_HEADER_BYTES - 4]
+    fields = data[: wal_format.SEGMENT_HEADER_BYTES - 4]
     wrong = fields[:-64] + b"\x01\xf4" + bytes(62)
-    segment.write_bytes(disk_format._sealed(wrong) + data[len(wrong) + 4 :])
+    segment.write_bytes(wal_format._sealed(wrong) + data[len(wrong) + 4 :])
 
     with pytest.raises(CorruptLogError, match="no member's id"):
         recover(tmp_path)
@@ -362,13 +362,13 @@ def test_open_when_written_by_another_version_then_told_to_use_that(
     segment = segments(tmp_path)[0]
     data = segment.read_bytes()
     header = b"RLOG" + version.to_bytes(4, "big") + b"x" * fields_bytes
-    segment.write_bytes(disk_format._sealed(header) + data[len(header) + 4 :])
+    segment.write_bytes(wal_format._sealed(header) + data[len(header) + 4 :])
 
     with pytest.raises(UnknownFormatError, match=rf"version {version}.*Start the version"):
         recover(tmp_path)
     segment.write_bytes(data)
     path = tmp_path / "identity.json"
-    path.write_bytes(disk_format.encode_identity({"format_version": version, "new": "field"}))
+    path.write_bytes(wal_format.encode_identity({"format_version": version, "new": "field"}))
     with pytest.raises(UnknownFormatError, match=rf"identity\.json.*version {version}"):
         recover(tmp_path)
 

@@ -17,10 +17,10 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from raft import disk_log
-from raft.disk_log import Recovered, ReplicationLog
-from raft.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState
-from raft.kept_log import member_log, read_stretch, stretches_after
+from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState
+from raft.storage import wal
+from raft.storage.log_archive import member_log, read_stretch, stretches_after
+from raft.storage.wal import Recovered, ReplicationLog
 from tests.raft.support.log_files import IDENTITY, PowerLossDisk, entry, segments
 
 
@@ -245,7 +245,7 @@ def test_log_when_used_in_any_way_then_it_equals_a_plain_list(
     """Appends, replacements, restarts and power losses in any order (hypothesis prints them)."""
     monkeypatch.setattr(LogMachine, "segment_bytes_max", segment_bytes_max)
     monkeypatch.setattr(LogMachine, "keep_dropped", keep_dropped)
-    monkeypatch.setattr(disk_log, "_ZEROS_BYTES", 1500)
+    monkeypatch.setattr(wal, "_ZEROS_BYTES", 1500)
     run_state_machine_as_test(
         LogMachine, settings=settings(max_examples=60, stateful_step_count=30, deadline=None)
     )

@@ -15,15 +15,15 @@ from functools import partial
 
 import pytest
 
-from raft.disk_health import DISK_FLOOR_BYTES
-from raft.errors import (
+from raft.core.errors import (
     AskAgainError,
     NoLeaderError,
     NoSpaceError,
     OutcomeUnknownError,
     OutdatedError,
 )
-from raft.waiting import Pending
+from raft.requests.pending import Pending
+from raft.storage.disk_health import DISK_FLOOR_BYTES
 from tests.raft.support.keys import command
 from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread

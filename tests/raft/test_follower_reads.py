@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raft.core import RaftCore
-from raft.follower_reads import ASK_AGAIN_TICKS, Questions
-from raft.messages import ReadIndexReply, ReadIndexRequest
+from raft.core.consensus import RaftCore
+from raft.core.messages import ReadIndexReply, ReadIndexRequest
+from raft.requests.follower_reads import ASK_AGAIN_TICKS, Questions
 from tests.raft.support.raft_servers import append, flush, server
 
 

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from raft.core import RaftCore
-from raft.errors import BusyError, NoLeaderError, NoSpaceError, OutcomeUnknownError, RaftError
-from raft.forwarding import ASK_AGAIN_TICKS, PARCELS_MAX, Forwarding, Intake, mark_of
-from raft.messages import Proposal, ProposalReply, Refusal
-from raft.waiting import Pending
-from raft.writes import Writes
+from raft.core.consensus import RaftCore
+from raft.core.errors import BusyError, NoLeaderError, NoSpaceError, OutcomeUnknownError, RaftError
+from raft.core.messages import Proposal, ProposalReply, Refusal
+from raft.requests.forwarding import ASK_AGAIN_TICKS, PARCELS_MAX, Forwarding, Intake, mark_of
+from raft.requests.pending import Pending
+from raft.requests.pending_writes import Writes
 from tests.raft.support.raft_servers import append, lead, server
 
 BOOT = 7

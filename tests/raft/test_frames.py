@@ -12,22 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft import frames, parts
-from raft.entries import DATA_BYTES_MAX, Entry, EntryKind, Part
-from raft.frames import (
-    FRAME_BYTES_MAX,
-    HANDSHAKE_BYTES_MAX,
-    TERM_MAX,
-    FrameDecoder,
-    FrameError,
-    Hello,
-    Refused,
-    decode_handshake,
-    encode_handshake,
-    encode_message,
-)
-from raft.membership import Membership
-from raft.messages import (
+from raft.core import chunks
+from raft.core.entries import DATA_BYTES_MAX, Entry, EntryKind, Part
+from raft.core.membership import Membership
+from raft.core.messages import (
     FIRST_PROGRAM,
     NO_PAYLOAD,
     AppendEntries,
@@ -53,6 +41,19 @@ from raft.messages import (
     TimeoutNow,
     VoteReply,
     VoteRequest,
+)
+from raft.transport import frames
+from raft.transport.frames import (
+    FRAME_BYTES_MAX,
+    HANDSHAKE_BYTES_MAX,
+    TERM_MAX,
+    FrameDecoder,
+    FrameError,
+    Hello,
+    Refused,
+    decode_handshake,
+    encode_handshake,
+    encode_message,
 )
 
 CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
@@ -334,7 +335,7 @@ def test_hello_without_a_protocol_has_that_of_its_level(told: str, protocol: int
 
 def test_parts_stay_parts_on_their_way_to_the_leader() -> None:
     """As a command, their bytes would reach the state machine."""
-    part = parts.drop(7)
+    part = chunks.drop(7)
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)
 
     decoder.feed(encode_message(CLUSTER, Proposal(A, B, 4, 1, 2, 3, (bytes(part), part))))

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raft.disk_format import CorruptLogError
-from raft.entries import Entry, HardState
-from raft.kept_log import (
+from raft.core.entries import Entry, HardState
+from raft.storage.log_archive import (
     MemberLog,
     first_without_gap,
     kept_stretches,
@@ -17,6 +16,7 @@ from raft.kept_log import (
     read_stretch,
     stretches_after,
 )
+from raft.storage.wal_format import CorruptLogError
 from tests.raft.support.log_files import VOTE, entries, flip, open_log
 
 SMALL = 200  # bytes: a few entries a segment

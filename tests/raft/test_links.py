@@ -16,27 +16,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft import links
-from raft.entries import Entry, EntryKind
-from raft.frames import (
-    FRAME_BYTES_MAX,
-    FrameDecoder,
-    Hello,
-    Refused,
-    decode_handshake,
-    encode_handshake,
-    encode_message,
-)
-from raft.links import (
-    QUEUE_MESSAGES_MAX,
-    PeerLink,
-    PeerLinks,
-    backoff_s,
-)
-from raft.listener import UNIDENTIFIED_MAX, PeerListener
-from raft.loop import Loop
-from raft.membership import Identity, Member
-from raft.messages import (
+from raft.core.entries import Entry, EntryKind
+from raft.core.membership import Identity, Member
+from raft.core.messages import (
     FIRST_PROGRAM,
     AppendEntries,
     AppendReply,
@@ -48,8 +30,26 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.sockets import KEEP_IDLE, AddressMissingError, PortTakenError
-from raft.trust import Trust
+from raft.transport import links
+from raft.transport.event_loop import Loop
+from raft.transport.frames import (
+    FRAME_BYTES_MAX,
+    FrameDecoder,
+    Hello,
+    Refused,
+    decode_handshake,
+    encode_handshake,
+    encode_message,
+)
+from raft.transport.links import (
+    QUEUE_MESSAGES_MAX,
+    PeerLink,
+    PeerLinks,
+    backoff_s,
+)
+from raft.transport.listener import UNIDENTIFIED_MAX, PeerListener
+from raft.transport.peer_auth import Trust
+from raft.transport.sockets import KEEP_IDLE, AddressMissingError, PortTakenError
 
 CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
 NODE_A, NODE_B = Identity(CLUSTER, A, "node-a"), Identity(CLUSTER, B, "node-b")

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from raft.entries import Entry, EntryKind
-from raft.log import RaftLog, entry_bytes
+from raft.core.entries import Entry, EntryKind
+from raft.core.log import RaftLog, entry_bytes
 from tests.raft.support.raft_servers import log_of, runs_of
 
 

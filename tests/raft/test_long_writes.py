@@ -9,13 +9,13 @@ from random import Random
 
 import pytest
 
-from raft import parts
-from raft.entries import AgreedProtocol, EntryKind
-from raft.errors import AskAgainError, BusyError, NotLeaderError, OutcomeUnknownError
-from raft.long_writes import LongWrites
-from raft.ready import RaftConfig
-from raft.version import PROTOCOL
-from raft.waiting import Pending, ended
+from raft.core import chunks
+from raft.core.entries import AgreedProtocol, EntryKind
+from raft.core.errors import AskAgainError, BusyError, NotLeaderError, OutcomeUnknownError
+from raft.core.ready import RaftConfig
+from raft.core.version import PROTOCOL
+from raft.requests.chunked_writes import LongWrites
+from raft.requests.pending import Pending, ended
 from tests.raft.support.keys import command
 from tests.raft.support.trio import ENDLESS, Server, Trio
 from tests.raft.support.waits import PATIENCE_S, eventually
@@ -198,7 +198,7 @@ def test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth(
 def test_long_write_beyond_the_limit_is_refused_and_the_next_has_its_turn(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(parts, "BEGUN_BYTES_MAX", len(LONG))
+    monkeypatch.setattr(chunks, "BEGUN_BYTES_MAX", len(LONG))
     node, done = trio.servers[1].node, SimpleQueue[Pending]()
 
     for data in (LONG + b"more", LONG):

@@ -9,9 +9,9 @@ from contextlib import closing
 
 import pytest
 
-from raft.loop import Loop
-from raft.poll import ENDS
-from raft.sockets import listen
+from raft.transport.event_loop import Loop
+from raft.transport.poll import ENDS
+from raft.transport.sockets import listen
 from tests.raft.support.waits import PATIENCE_S, eventually
 
 
@@ -19,8 +19,8 @@ from tests.raft.support.waits import PATIENCE_S, eventually
 def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Loop]:
     """Also as on systems without ``epoll``."""
     if request.param == "poll":
-        monkeypatch.setattr("raft.loop.IS_LINUX", False)
-        monkeypatch.setattr("raft.poll.IS_LINUX", False)
+        monkeypatch.setattr("raft.transport.event_loop.IS_LINUX", False)
+        monkeypatch.setattr("raft.transport.poll.IS_LINUX", False)
     failures: list[BaseException] = []
     loop = Loop(failures.append)
     yield loop

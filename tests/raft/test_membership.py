@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raft.membership import Membership, MembershipLog
+from raft.core.membership import Membership, MembershipLog
 from tests.raft.support.raft_servers import membership
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft.milestones import MILESTONES_MAX, Milestones, Phases
+from raft.apply.write_latency import MILESTONES_MAX, Milestones, Phases
 
 
 def test_phases_when_asked_for_then_they_add_up(monkeypatch: pytest.MonkeyPatch) -> None:

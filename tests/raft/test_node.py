@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 import raft.node
-import raft.questions
-from raft.config import NodeConfig
-from raft.entries import DATA_BYTES_MAX, Entry
-from raft.errors import (
+import raft.transport.admin_requests
+from raft.core.config import NodeConfig
+from raft.core.entries import DATA_BYTES_MAX, Entry
+from raft.core.errors import (
     BusyError,
     NoLeaderError,
     NotLeaderError,
@@ -27,11 +27,11 @@ from raft.errors import (
     RaftError,
     TooLargeError,
 )
-from raft.frames import FrameError
-from raft.membership import Member
-from raft.messages import FIRST_PROGRAM, AppendReply, HashReport, SnapshotChunk
-from raft.timer import Ticker
-from raft.waiting import Pending
+from raft.core.membership import Member
+from raft.core.messages import FIRST_PROGRAM, AppendReply, HashReport, SnapshotChunk
+from raft.driver.timer import Ticker
+from raft.requests.pending import Pending
+from raft.transport.frames import FrameError
 from tests.raft.support.keys import KeysMachine, command
 from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread

@@ -9,19 +9,19 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-import raft.applier
-from raft import founding
-from raft.applier import QUICK_BYTES_MAX
-from raft.disk import DiskRefusesError
-from raft.disk_health import DISK_FLOOR_BYTES
-from raft.disk_log import ReplicationLog
-from raft.entries import Entry, HardState
-from raft.errors import NoSpaceError, NotLeaderError, OutcomeUnknownError
-from raft.log import RaftLog
-from raft.machine import APPLY_S_MAX
-from raft.membership import Snapshot
-from raft.messages import AppendEntries, Room
-from raft.ready import Ready, Role
+import raft.apply.applier
+from raft.apply.applier import QUICK_BYTES_MAX
+from raft.core.entries import Entry, HardState
+from raft.core.errors import NoSpaceError, NotLeaderError, OutcomeUnknownError
+from raft.core.log import RaftLog
+from raft.core.membership import Snapshot
+from raft.core.messages import AppendEntries, Room
+from raft.core.ready import Ready, Role
+from raft.core.state_machine import APPLY_S_MAX
+from raft.driver import bootstrap
+from raft.storage.disk import DiskRefusesError
+from raft.storage.disk_health import DISK_FLOOR_BYTES
+from raft.storage.wal import ReplicationLog
 from tests.raft.support.keys import command
 from tests.raft.support.trio import Server, Trio
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
@@ -267,9 +267,9 @@ def test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds(
     late.stop()
     index = leader.set("k", "last")
     monkeypatch.setattr(
-        founding, "RaftLog", lambda last, runs, _, **base: RaftLog(last, runs, (), **base)
+        bootstrap, "RaftLog", lambda last, runs, _, **base: RaftLog(last, runs, (), **base)
     )
-    monkeypatch.setattr(raft.applier, "APPLY_BYTES_MAX", 1)  # one entry at a time
+    monkeypatch.setattr(raft.apply.applier, "APPLY_BYTES_MAX", 1)  # one entry at a time
     has_read = threading.Event()
     append, read = ReplicationLog.append, ReplicationLog.read
     beyond: list[int] = []

@@ -11,10 +11,10 @@ from typing import Final, get_args
 
 import pytest
 
-from raft.forwarding import Stream
-from raft.frames import encode_message
-from raft.links import PeerLink
-from raft.messages import BROUGHT_BY, FIRST_PROGRAM, AppendEntries, Message, Program, Proposal
+from raft.core.messages import BROUGHT_BY, FIRST_PROGRAM, AppendEntries, Message, Program, Proposal
+from raft.requests.forwarding import Stream
+from raft.transport.frames import encode_message
+from raft.transport.links import PeerLink
 from tests.raft.support.released import RELEASED, older_tree
 from tests.raft.support.trio import ENDLESS, Trio
 from tests.raft.support.waits import eventually
@@ -28,7 +28,7 @@ FRAME_TYPES: Final = {1: range(3, 11), 4: (*range(11, 17), 19), 6: range(20, 23)
 READER: Final = f"""
 import sys
 try:
-    from raft.frames import FrameDecoder, FrameError
+    from raft.transport.frames import FrameDecoder, FrameError
 except ImportError:
     from raft_frames import FrameDecoder, FrameError
 

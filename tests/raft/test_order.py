@@ -14,20 +14,20 @@ from pathlib import Path
 
 import pytest
 
-from raft.core import RaftCore
-from raft.entries import Entry, HardState
-from raft.founding import fit_log
-from raft.inbox import _NOT_FOR_THE_CORE
-from raft.links import PeerLink
-from raft.loop import Loop
-from raft.membership import MemberId, Membership, Snapshot
-from raft.messages import (
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, HardState
+from raft.core.membership import MemberId, Membership, Snapshot
+from raft.core.messages import (
     AppendEntries,
     AppendReply,
     Message,
     VoteReply,
     VoteRequest,
 )
+from raft.driver.bootstrap import fit_log
+from raft.driver.inbox import _NOT_FOR_THE_CORE
+from raft.transport.event_loop import Loop
+from raft.transport.links import PeerLink
 from tests.raft.support.keys import command
 from tests.raft.support.log_files import entry, open_log
 from tests.raft.support.trio import QUICK, Server, Trio
@@ -171,7 +171,7 @@ def test_log_of_a_follower_with_clients_is_written_by_the_loop_only_for_their_ow
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise their reads would wait for the disk whenever somebody writes at the leader."""
-    monkeypatch.setattr("raft.log_writer.QUICK_S", math.inf)
+    monkeypatch.setattr("raft.driver.log_writer.QUICK_S", math.inf)
     leader = trio.start().leader()
     follower = trio.others(leader)[0]
     threads: set[str] = set()

@@ -8,17 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft import parts
-from raft.entries import Entry, EntryKind, Part, kind_of
-from raft.errors import NewerProgramNeededError
-from raft.parts import Outcome, Parts
+from raft.core import chunks
+from raft.core.chunks import Outcome, Parts
+from raft.core.entries import Entry, EntryKind, Part, kind_of
+from raft.core.errors import NewerProgramNeededError
 
 LONG = b"0123456789"
 
 
 def cut(*commands: bytes, write_id: int = 1) -> tuple[list[bytes], list[bytes]]:
     """Above 5 bytes a command goes in parts of 4."""
-    its_parts, rest = parts.cut(write_id, commands, long_bytes=5, part_bytes=4)
+    its_parts, rest = chunks.cut(write_id, commands, long_bytes=5, part_bytes=4)
     return [*its_parts], rest
 
 
@@ -74,7 +74,7 @@ def test_end_without_all_its_parts_does_nothing(what: str) -> None:
     its_parts, (end,) = cut(LONG)
     before = {
         "lacks a part": its_parts[:-1],
-        "was dropped": [*its_parts, parts.drop(1)],
+        "was dropped": [*its_parts, chunks.drop(1)],
         "was done": [*its_parts, end],
     }[what]
     server = Server()
@@ -86,7 +86,7 @@ def test_end_without_all_its_parts_does_nothing(what: str) -> None:
 def test_end_with_a_time_makes_its_command_say_that_time() -> None:
     """Other entries stay as they are. Without a time, so does the command."""
     its_parts, (end,) = cut(LONG)
-    log = [parts.with_time(Part(each), 77) for each in (*its_parts, end)]
+    log = [chunks.with_time(Part(each), 77) for each in (*its_parts, end)]
     server = Server()
 
     server.apply(log)
@@ -99,11 +99,11 @@ def test_write_beyond_the_limit_is_refused_until_there_is_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its whole size counts from its first part on, so what has begun can be finished."""
-    monkeypatch.setattr(parts, "BEGUN_BYTES_MAX", 19)
+    monkeypatch.setattr(chunks, "BEGUN_BYTES_MAX", 19)
     (mine, *_), _ = cut(LONG)
     (other, *_), _ = cut(LONG, write_id=2)
 
-    results = Server().apply([mine, other, parts.drop(1), other])
+    results = Server().apply([mine, other, chunks.drop(1), other])
 
     assert results == [Outcome.KEPT, Outcome.REFUSED, None, Outcome.KEPT]
 
@@ -114,7 +114,7 @@ def test_result_depends_neither_on_batches_nor_on_a_restart(data: st.DataObject)
     one, other = cut(LONG, b"x", b"abcdefg"), cut(b"ABCDEFGHI", write_id=2)
     whole = [*one[0], *other[0], *one[1], *other[1]]
     log = [*whole]
-    for extra in data.draw(st.lists(st.sampled_from([*whole, parts.drop(1), parts.drop(2)]))):
+    for extra in data.draw(st.lists(st.sampled_from([*whole, chunks.drop(1), chunks.drop(2)]))):
         log.insert(data.draw(st.integers(0, len(log))), extra)
     restart = data.draw(st.integers(0, len(log)))
     single, before = Server(), Server()
@@ -162,11 +162,11 @@ def test_command_that_the_program_does_not_know_keeps_its_parts_for_the_next() -
 def test_bytes_that_are_no_part_are_refused() -> None:
     """At the peer port, and in a saved state: to apply them would end the node."""
     (first, second, _), (end,) = cut(LONG)
-    for good in (first, end, parts.drop(1)):
-        parts.check(good)
-    for bad in (b"", first[:17], first + LONG, end[:-1], parts.drop(1) + b"x", b"\3" + end[1:]):
+    for good in (first, end, chunks.drop(1)):
+        chunks.check(good)
+    for bad in (b"", first[:17], first + LONG, end[:-1], chunks.drop(1) + b"x", b"\3" + end[1:]):
         with pytest.raises(ValueError, match="a part"):
-            parts.check(bad)
+            chunks.check(bad)
     for saved in ([second], [first, end]):
         with pytest.raises(ValueError, match="does not follow"):
             Parts(saved)
@@ -177,7 +177,7 @@ def test_entries_have_the_bytes_of_protocol_7() -> None:
     (_, _, last), (end,) = cut(LONG, write_id=0xAB)
 
     assert last.hex(" ", -4) == "00000000 00000000 ab000000 08000000 0a3839"
-    timed = parts.with_time(Part(end), 5)
+    timed = chunks.with_time(Part(end), 5)
     assert timed.hex(" ", -4) == "01000000 00000000 ab000000 00000000 0a000000 00000000 05"
-    assert parts.drop(0xAB).hex(" ", -4) == "02000000 00000000 ab000000 00000000 00"
-    assert (EntryKind.PART, EntryKind.PROTOCOL, parts.BEGUN_BYTES_MAX) == (4, 5, 256 << 20)
+    assert chunks.drop(0xAB).hex(" ", -4) == "02000000 00000000 ab000000 00000000 00"
+    assert (EntryKind.PART, EntryKind.PROTOCOL, chunks.BEGUN_BYTES_MAX) == (4, 5, 256 << 20)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from raft.messages import DIGEST_BYTES, PayloadPiece
-from raft.pieces import HELD_AFTER_S, HELD_S_MAX, Pieces
+from raft.core.messages import DIGEST_BYTES, PayloadPiece
+from raft.driver.legacy_chunks import HELD_AFTER_S, HELD_S_MAX, Pieces
 
 
 def pieces_of(data: bytes, size_bytes: int = 4) -> list[PayloadPiece]:

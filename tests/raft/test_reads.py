@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raft.core import RaftCore
-from raft.messages import AppendReply
-from raft.reads import Lease
+from raft.core.consensus import RaftCore
+from raft.core.messages import AppendReply
+from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, append, lead, server
 
 TIMEOUT_S = 10.0

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 import raft
-from raft import snapshots
-from raft.entries import Entry, EntryKind
-from raft.errors import StateError
-from raft.frames import Hello
-from raft.sockets import AddressError
-from raft.state import StateFile
-from raft.trust import Trust
+from raft.apply.file_state import StateFile
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import StateError
+from raft.driver import snapshots
+from raft.transport.frames import Hello
+from raft.transport.peer_auth import Trust
+from raft.transport.sockets import AddressError
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.ports import free_ports
 from tests.raft.support.trio import QUICK, Trio
@@ -302,7 +302,7 @@ def test_received_state_when_the_disk_is_full_then_it_is_refused_and_the_present
         raise OSError(errno.ENOSPC, "no room")
 
     with monkeypatch.context() as full, pytest.raises(OSError, match="no room"):
-        full.setattr(raft.state, "write_new", refuse)
+        full.setattr(raft.apply.file_state, "write_new", refuse)
         writer.finish()
     writer.abort()
     assert words.all == []
@@ -482,7 +482,7 @@ def test_saved_state_of_a_later_protocol_is_refused_with_its_number(
     later = Entry(2, 1, EntryKind.PROTOCOL, b"%d" % (raft.PROTOCOL + 1))
     with pytest.raises(raft.NewerProgramNeededError, match="start the version"):
         machine.apply([later])
-    monkeypatch.setattr(raft.state, "PROTOCOL", raft.PROTOCOL - 1)
+    monkeypatch.setattr(raft.apply.file_state, "PROTOCOL", raft.PROTOCOL - 1)
 
     with pytest.raises(StateError, match=f"agreed on protocol {raft.PROTOCOL}"):
         StateFile(tmp_path, Words())

@@ -20,13 +20,13 @@ from pathlib import Path
 
 import pytest
 
-from raft import leadership
-from raft.core import RaftCore
-from raft.entries import Entry, HardState
-from raft.errors import NoLeaderError, NotLeaderError
-from raft.membership import Membership, Snapshot
-from raft.messages import AppendEntries, Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
-from raft.ready import RaftConfig, Ready, Role, SnapshotDue
+from raft.core import leadership
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, HardState
+from raft.core.errors import NoLeaderError, NotLeaderError
+from raft.core.membership import Membership, Snapshot
+from raft.core.messages import AppendEntries, Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
+from raft.core.ready import RaftConfig, Ready, Role, SnapshotDue
 from tests.raft.support.raft_servers import (
     CONFIG,
     Readers,

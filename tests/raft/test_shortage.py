@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from raft import listener as listening
+from raft.transport import listener as listening
 from tests.raft.support.trio import QUICK, Trio
 from tests.raft.test_links import (
     HELLO_A,

@@ -6,9 +6,9 @@ import socket
 
 import pytest
 
-from raft.libc import send_in_steps
-from raft.sockets import listen
-from raft.trust import Trust
+from raft.transport.peer_auth import Trust
+from raft.transport.sockets import listen
+from raft.util.libc import send_in_steps
 
 
 def test_listen_when_the_name_has_an_address_of_ipv6_only_then_takes_that(

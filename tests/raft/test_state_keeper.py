@@ -10,13 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft import snapshots
-from raft.disk_log import ReplicationLog
-from raft.entries import Entry, EntryKind, HardState
-from raft.machine import SnapshotReader
-from raft.membership import Member, Membership
-from raft.messages import SnapshotChunk, SnapshotOutcome, SnapshotReply
-from raft.parts import cut
+from raft.core.chunks import cut
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.membership import Member, Membership
+from raft.core.messages import SnapshotChunk, SnapshotOutcome, SnapshotReply
+from raft.core.state_machine import SnapshotReader
+from raft.driver import snapshots
+from raft.storage.wal import ReplicationLog
 from tests.raft.support.kept import Kept, no_room
 from tests.raft.support.keys import KeysMachine
 from tests.raft.support.waits import eventually

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raft.callers import APPLY_LAG_MAX
-from raft.core import RaftCore
+from raft.core.consensus import RaftCore
+from raft.requests.tracker import APPLY_LAG_MAX
 from raft.status import failures_tolerated, outage
 from tests.raft.support.raft_servers import acknowledge, append, elect, flush, lead, server
 

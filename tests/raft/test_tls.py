@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from raft.sockets import Receiver, has_ended, send_without_waiting
-from raft.tls import CertificateError, Certificates, TlsFiles, TlsSocket
+from raft.transport.sockets import Receiver, has_ended, send_without_waiting
+from raft.transport.tls import CertificateError, Certificates, TlsFiles, TlsSocket
 from tests.raft.support.certificates import make_certificates
 
 TIMEOUT_S = 30.0
@@ -305,7 +305,7 @@ def test_session_when_a_client_resumes_it_then_its_certificate_still_counts_unti
 
     assert is_resumed
     assert has_certificate
-    monkeypatch.setattr("raft.tls._end_s", lambda _: 0.0)
+    monkeypatch.setattr("raft.transport.tls._end_s", lambda _: 0.0)
     with pytest.raises(ssl.SSLError, match="has expired"):
         _connect(context, caller, session)
 

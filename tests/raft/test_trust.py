@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from raft.frames import FrameType, Hello, encode_handshake, encode_text
-from raft.handshake import NO_CLUSTER, receive_handshake, receive_text
-from raft.members import UNKNOWN_ID
-from raft.membership import Identity
-from raft.messages import FIRST_PROGRAM
-from raft.questions import ask
-from raft.tls import Certificates
-from raft.trust import StrangerError, Trust
+from raft.core.membership import Identity
+from raft.core.messages import FIRST_PROGRAM
+from raft.membership_changes import UNKNOWN_ID
+from raft.transport.admin_requests import ask
+from raft.transport.frames import FrameType, Hello, encode_handshake, encode_text
+from raft.transport.handshake import NO_CLUSTER, receive_handshake, receive_text
+from raft.transport.peer_auth import StrangerError, Trust
+from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
 from tests.raft.test_links import CLUSTER, NODE_A, NODE_B, A, B, Peers, Recorder, wait_until
 

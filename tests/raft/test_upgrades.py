@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from raft.version import PROTOCOL
+from raft.core.version import PROTOCOL
 from tests.raft.support.ports import free_ports
 from tests.raft.support.released import RELEASED, older_tree
 from tests.raft.support.root import ROOT

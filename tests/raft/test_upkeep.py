@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raft.messages import Room
-from raft.ready import Role
-from raft.upkeep import INTERVAL_S, LOT_INTERVAL_S, Upkeep
+from raft.core.messages import Room
+from raft.core.ready import Role
+from raft.driver.cron import INTERVAL_S, LOT_INTERVAL_S, Upkeep
 
 
 class Leader(SimpleNamespace):

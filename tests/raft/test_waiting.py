@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raft.reads import Reads
-from raft.waiting import Pending
+from raft.requests.pending import Pending
+from raft.requests.read_index import Reads
 
 
 def read(ticket: int, read_index: int) -> Pending:

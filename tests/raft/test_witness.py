@@ -9,17 +9,15 @@ from typing import cast
 
 import pytest
 
-from raft.applier import Applier
-from raft.audit import StateAudit
-from raft.clock import ClusterClock
-from raft.core import RaftCore
-from raft.disk_format import RoleError
-from raft.disk_log import ReplicationLog
-from raft.entries import Entry, EntryKind
-from raft.errors import BusyError, NoLeaderError
-from raft.founding import open_log
-from raft.membership import Identity, Membership
-from raft.messages import (
+from raft.apply.applier import Applier
+from raft.apply.cluster_clock import ClusterClock
+from raft.apply.hash_check import StateAudit
+from raft.apply.witness import POSITION_BYTES_MAX, WitnessMachine
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import BusyError, NoLeaderError
+from raft.core.membership import Identity, Membership
+from raft.core.messages import (
     AppendReply,
     ClockReport,
     HashReport,
@@ -29,9 +27,11 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.ready import Role
+from raft.core.ready import Role
+from raft.driver.bootstrap import open_log
 from raft.status import failures_tolerated, outage, stranded
-from raft.witness import POSITION_BYTES_MAX, WitnessMachine
+from raft.storage.wal import ReplicationLog
+from raft.storage.wal_format import RoleError
 from tests.raft.support.raft_servers import (
     CONFIG,
     acknowledge,

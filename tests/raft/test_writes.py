@@ -6,17 +6,17 @@ from collections.abc import Sequence
 
 import pytest
 
-from raft.entries import Entry, EntryKind
-from raft.errors import (
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import (
     NoLeaderError,
     NoSpaceError,
     OutcomeUnknownError,
     OutdatedError,
     RaftError,
 )
-from raft.forwarding import mark_of
-from raft.waiting import Pending
-from raft.writes import PARCEL_BYTES_MAX, Parcel, Writes
+from raft.requests.forwarding import mark_of
+from raft.requests.pending import Pending
+from raft.requests.pending_writes import PARCEL_BYTES_MAX, Parcel, Writes
 
 UNKNOWN, NO_PRIMARY = OutcomeUnknownError("late"), NoLeaderError("late")
 FULL = NoSpaceError("full")

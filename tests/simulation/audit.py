@@ -1,5 +1,5 @@
 """The audit in a simulated cluster: servers compare their states, by the node's own
-``raft/audit.py``.
+``raft/apply/hash_check.py``.
 
 Rule 1: all states are really equal, as the invariants check. A server that is to differ reports
 another hash.
@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raft.membership import MemberId
-from raft.messages import HashReport
-from raft.ready import Role
+from raft.core.membership import MemberId
+from raft.core.messages import HashReport
+from raft.core.ready import Role
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer

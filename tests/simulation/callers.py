@@ -1,4 +1,4 @@
-"""Those who ask a simulated server, whoever leads: the node's own ``raft/callers.py``, and what it needs.
+"""Those who ask a simulated server, whoever leads: the node's own ``raft/requests/tracker.py``, and what it needs.
 
 Plain clients have no session, so nothing but the servers sees to it that a write is done once. They ask
 any server. It hands the writes to the leader, and answers from its own state.
@@ -21,10 +21,10 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.payload import PLAIN, encode_batch, encode_payload, restamped
 from kvstore.state.upkeep import purge_request
 from kvstore.version import PARTS_LEVEL, SERVING_LEVEL
-from raft.callers import Callers
-from raft.entries import Entry
-from raft.membership import MemberId
-from raft.messages import (
+from raft.core.chunks import Outcome, Parts
+from raft.core.entries import Entry
+from raft.core.membership import MemberId
+from raft.core.messages import (
     FIRST_PROGRAM,
     Message,
     Program,
@@ -33,9 +33,9 @@ from raft.messages import (
     ReadIndexReply,
     Room,
 )
-from raft.parts import Outcome, Parts
-from raft.ready import Role
-from raft.waiting import Pending
+from raft.core.ready import Role
+from raft.requests.pending import Pending
+from raft.requests.tracker import Callers
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer

@@ -33,7 +33,7 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import RepeatedReply, Reply
 from kvstore.state.payload import decode_payload
-from raft.membership import MemberId
+from raft.core.membership import MemberId
 from tests.simulation.clocks import STARTED_MS
 from tests.simulation.invariants import ViolationError
 from tests.simulation.programs import NEXT

@@ -9,7 +9,7 @@ Compared with the true time, cluster time never gets ahead, and a new leader los
 than the last report took to arrive. So a key with ten seconds to live is there for ten seconds, and
 gone soon after.
 
-The clock under test is the node's own, ``raft/clock.py``. Used by ``tests/simulation/cluster.py``.
+The clock under test is the node's own, ``raft/apply/cluster_clock.py``. Used by ``tests/simulation/cluster.py``.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from raft.clock import STEP_MS, ClusterClock
-from raft.core import RaftCore
-from raft.messages import ClockReport
+from raft.apply.cluster_clock import STEP_MS, ClusterClock
+from raft.core.consensus import RaftCore
+from raft.core.messages import ClockReport
 from tests.simulation.world import TICK_MS, World
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class SimClock:
         self.wrong_ms = 0  # by how much somebody has set it wrong
 
     def steady_ms(self) -> int:
-        """A clock that never jumps, as ``raft.clock.steady_ms``."""
+        """A clock that never jumps, as ``raft.apply.cluster_clock.steady_ms``."""
         return self._booted_ms + int(self._world.now * TICK_MS * self._rate)
 
     def wall_ms(self) -> int:

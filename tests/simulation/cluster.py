@@ -39,13 +39,13 @@ from kvstore.data.changes import Slice
 from kvstore.state.payload import decode_payload, restamped
 from kvstore.state.store import Flush, Result
 from kvstore.version import PROGRAM, USERS_LEVEL, WITNESS_LEVEL
-from raft.audit import StateAudit
-from raft.clock import ClusterClock
-from raft.core import RaftCore
-from raft.entries import Entry, EntryKind, HardState
-from raft.errors import NewerProgramNeededError
-from raft.membership import MemberId, Membership, Snapshot
-from raft.messages import (
+from raft.apply.cluster_clock import ClusterClock
+from raft.apply.hash_check import StateAudit
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.errors import NewerProgramNeededError
+from raft.core.membership import MemberId, Membership, Snapshot
+from raft.core.messages import (
     FIRST_PROGRAM,
     AppendEntries,
     ClockReport,
@@ -60,8 +60,8 @@ from raft.messages import (
     SnapshotOutcome,
     SnapshotReply,
 )
-from raft.reads import Lease
-from raft.ready import EntriesOnDisk, RaftConfig, Ready, Role, SnapshotDue
+from raft.core.ready import EntriesOnDisk, RaftConfig, Ready, Role, SnapshotDue
+from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
 from tests.simulation.audit import Audits
 from tests.simulation.callers import NODE_TICKS, SimCallers
@@ -572,7 +572,9 @@ class SimCluster(World):
                 break
             results = server.results
             self.invariants.after_apply(server, entry)
-            self._follow_time(server)  # before anybody is answered, as ``raft/applier.py`` does
+            self._follow_time(
+                server
+            )  # before anybody is answered, as ``raft/apply/applier.py`` does
             self.service.on_applied(server, entry, results)
             server.callers.on_applied(entry, *applied)
         server.core.applied_to(server.applied_index)
@@ -889,7 +891,7 @@ class SimCluster(World):
             server.met[sender.name] = sender
             self.clocks.hear(server, greeting, sent_at)
         if not server.program.program.knows(message):
-            self.counts["not sent to an older program"] += 1  # see raft/links.py
+            self.counts["not sent to an older program"] += 1  # see raft/transport/links.py
             return
         if self.tracing:
             self.say(describe(message))

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raft.errors import RaftError
-from raft.membership import MemberId
+from raft.core.errors import RaftError
+from raft.core.membership import MemberId
 from tests.simulation.world import CALM
 
 if TYPE_CHECKING:

@@ -22,11 +22,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import cast
 
-from raft.disk_log import ReplicationLog
-from raft.entries import EntryKind, HardState
-from raft.founding import found_cluster
-from raft.membership import MemberId, Membership
-from raft.ready import Role
+from raft.core.entries import EntryKind, HardState
+from raft.core.membership import MemberId, Membership
+from raft.core.ready import Role
+from raft.driver.bootstrap import found_cluster
+from raft.storage.wal import ReplicationLog
 from tests.raft.support.raft_servers import SimDisk, member
 from tests.simulation.cluster import SimCluster, SimServer
 from tests.simulation.invariants import Invariants

@@ -35,10 +35,10 @@ from kvstore.data.changes import KeyRow
 from kvstore.protocol.replies import Argv
 from kvstore.state.store import KeyValueStore, Result
 from kvstore.version import ENVELOPES_LEVEL
-from raft.core import RaftCore
-from raft.entries import Entry, EntryKind
-from raft.membership import MemberId, Membership
-from raft.messages import (
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind
+from raft.core.membership import MemberId, Membership
+from raft.core.messages import (
     AppendEntries,
     AppendReply,
     HashReport,
@@ -51,7 +51,7 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.ready import Role
+from raft.core.ready import Role
 from tests.raft.support.raft_servers import SimDisk, SimState
 from tests.simulation.traces import describe_entry
 from tests.support.stored_rows import rows_of

@@ -21,8 +21,8 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import RepeatedReply, Reply
 from kvstore.state.payload import decode_payload, restamped
-from raft.entries import Entry
-from raft.ready import Role
+from raft.core.entries import Entry
+from raft.core.ready import Role
 from tests.simulation.world import TICK_MS
 from tests.support.stored_rows import StoredRows
 

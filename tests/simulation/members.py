@@ -13,9 +13,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raft.entries import EntryKind
-from raft.errors import RaftError
-from raft.membership import VOTERS_MAX, Member, MemberId, Membership
+from raft.core.entries import EntryKind
+from raft.core.errors import RaftError
+from raft.core.membership import VOTERS_MAX, Member, MemberId, Membership
 from tests.raft.support.raft_servers import SimDisk, member, put_member, remove_member
 from tests.simulation.world import CALM
 

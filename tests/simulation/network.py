@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from raft.membership import MemberId
+from raft.core.membership import MemberId
 from tests.simulation.world import CALM, World
 
 Link = tuple[MemberId, MemberId]  # sender, receiver

@@ -15,8 +15,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.protocol.replies import Argv
-from raft.errors import OutcomeUnknownError, RaftError
-from raft.waiting import Pending
+from raft.core.errors import OutcomeUnknownError, RaftError
+from raft.requests.pending import Pending
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer

@@ -26,7 +26,7 @@ from kvstore.data.keyspace import Keyspace
 from kvstore.protocol.command import ONE, Command
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.version import PROGRAM
-from raft.messages import FIRST_PROGRAM, Program
+from raft.core.messages import FIRST_PROGRAM, Program
 from tests.support.program import ROOT
 
 NEXT: Final = Program(PROGRAM.level + 1, "next")

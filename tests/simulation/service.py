@@ -22,12 +22,12 @@ from kvstore.protocol.replies import Reply
 from kvstore.state.payload import decode_payload, enclosed, encode_batches, encode_payload
 from kvstore.state.store import Result
 from kvstore.state.upkeep import purge_request
-from raft.entries import Entry
-from raft.errors import BusyError, NoLeaderError, OutcomeUnknownError, RaftError
-from raft.membership import MemberId
-from raft.messages import ReadIndexReply, ReadIndexRequest, Room
-from raft.ready import Role
-from raft.waiting import Pending
+from raft.core.entries import Entry
+from raft.core.errors import BusyError, NoLeaderError, OutcomeUnknownError, RaftError
+from raft.core.membership import MemberId
+from raft.core.messages import ReadIndexReply, ReadIndexRequest, Room
+from raft.core.ready import Role
+from raft.requests.pending import Pending
 from tests.support.states import read_one
 
 if TYPE_CHECKING:

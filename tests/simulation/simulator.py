@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 from unittest.mock import patch
 
-from raft import parts
+from raft.core import chunks
 from tests.simulation.history import STEPS, History
 from tests.simulation.invariants import InvalidRunError, ViolationError
 from tests.support.states import small_blocks
@@ -66,7 +66,7 @@ def run(
     history = History(seed, trace)
     replay = f"replay: python -m tests.simulation --seed {seed} --steps {steps}"
     try:
-        with small_blocks(), patch.object(parts, "BEGUN_BYTES_MAX", BEGUN_BYTES_MAX):
+        with small_blocks(), patch.object(chunks, "BEGUN_BYTES_MAX", BEGUN_BYTES_MAX):
             happened = history.run(steps)
     except Exception as error:  # whatever a node would die of
         raise ViolationError(

@@ -1,6 +1,6 @@
 """The remains of a write to the log after a power cut.
 
-The bytes are those that ``raft/disk_log.py`` would write. Chance tears them, and then the log's own
+The bytes are those that ``raft/storage/wal.py`` would write. Chance tears them, and then the log's own
 reader looks at them, as it does after a real crash. So nothing here knows what a record looks like.
 
 Used by ``tests/simulation/cluster.py``. ``tests/crash_points/power_loss.py`` does the same to real
@@ -16,7 +16,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from raft.disk_format import (
+from raft.core.entries import Entry, HardState, encode_entries
+from raft.storage.wal_format import (
     SECTOR_BYTES,
     SEGMENT_HEADER_BYTES,
     TornRecordError,
@@ -25,7 +26,6 @@ from raft.disk_format import (
     record_start,
     scan,
 )
-from raft.entries import Entry, HardState, encode_entries
 
 Written = tuple[HardState | None, Sequence[Entry]]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import struct
 import zlib
 
-from raft.entries import Entry
-from raft.membership import MemberId, Membership, Snapshot
-from raft.messages import (
+from raft.core.entries import Entry
+from raft.core.membership import MemberId, Membership, Snapshot
+from raft.core.messages import (
     SnapshotChunk,
     SnapshotOutcome,
 )

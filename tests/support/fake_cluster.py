@@ -37,7 +37,7 @@ from kvstore.state.payload import enclosed, encode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.state.upkeep import purge_request
-from raft.libc import IS_LINUX
+from raft.util.libc import IS_LINUX
 from tests.support.states import apply_one, read_one
 
 
@@ -64,7 +64,7 @@ class FakeNode:
         self._connections: list[socket.socket] = []
         self.accepted = 0
         if not IS_LINUX:
-            self._listener.settimeout(0.01)  # as in ``raft/listener.py``
+            self._listener.settimeout(0.01)  # as in ``raft/transport/listener.py``
         self._acceptor = threading.Thread(target=self._accept, name=f"fake-{node_id}", daemon=True)
         self._acceptor.start()
 

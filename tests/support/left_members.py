@@ -12,9 +12,9 @@ from typing import Final
 
 from kvstore.state.payload import encode_payload
 from kvstore.version import PROGRAM
-from raft.disk_log import ReplicationLog
-from raft.entries import Entry, EntryKind, HardState
-from raft.membership import Identity, Member, Membership
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.membership import Identity, Member, Membership
+from raft.storage.wal import ReplicationLog
 from tests.support.states import NOW
 
 AHEAD_MS: Final = 5000  # Unix time, of cluster time

@@ -25,16 +25,16 @@ from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
-from raft.config import NodeConfig
-from raft.disk_log import ReplicationLog
-from raft.entries import Entry, EntryKind
-from raft.errors import NoLeaderError, OutcomeUnknownError
-from raft.listener import PeerListener
-from raft.membership import Identity, Member, Membership, Snapshot
+from raft.core.config import NodeConfig
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import NoLeaderError, OutcomeUnknownError
+from raft.core.membership import Identity, Member, Membership, Snapshot
+from raft.core.ready import Role
 from raft.node import RaftNode
-from raft.ready import Role
+from raft.requests.pending import Pending
 from raft.status import NodeStatus
-from raft.waiting import Pending
+from raft.storage.wal import ReplicationLog
+from raft.transport.listener import PeerListener
 from tests.support.cluster import PATIENCE_S
 from tests.support.states import write
 

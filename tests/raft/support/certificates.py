@@ -7,7 +7,7 @@ from pathlib import Path
 
 import trustme
 
-from raft.tls import TlsFiles
+from raft.transport.tls import TlsFiles
 
 
 def make_certificates(

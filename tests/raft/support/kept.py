@@ -8,11 +8,11 @@ from contextlib import closing
 from pathlib import Path
 from typing import NoReturn
 
-from raft.disk_log import ReplicationLog
-from raft.machine import StateMachine
-from raft.membership import Identity, MemberId, Snapshot
-from raft.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
-from raft.snapshots import StateKeeper
+from raft.core.membership import Identity, MemberId, Snapshot
+from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
+from raft.core.state_machine import StateMachine
+from raft.driver.snapshots import StateKeeper
+from raft.storage.wal import ReplicationLog
 
 
 def no_room(*_: object) -> NoReturn:

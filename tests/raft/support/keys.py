@@ -10,10 +10,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from raft.entries import Entry, EntryKind
-from raft.errors import NewerProgramNeededError
-from raft.machine import APPLY_S_MAX
-from raft.state import StateFile
+from raft.apply.file_state import StateFile
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import NewerProgramNeededError
+from raft.core.state_machine import APPLY_S_MAX
 
 TIME_KEY = "time"  # holds the latest stamp
 
@@ -24,7 +24,7 @@ def command(*words: str) -> bytes:
 
 
 class Keys:
-    """The state, as ``raft.state.State`` asks for it."""
+    """The state, as ``raft.apply.file_state.State`` asks for it."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}

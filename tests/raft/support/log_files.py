@@ -9,11 +9,11 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from raft import disk_format
-from raft.disk import Disk
-from raft.disk_log import Recovered, ReplicationLog
-from raft.entries import Entry, EntryKind, HardState, encode_entries
-from raft.membership import Identity
+from raft.core.entries import Entry, EntryKind, HardState, encode_entries
+from raft.core.membership import Identity
+from raft.storage import wal_format
+from raft.storage.disk import Disk
+from raft.storage.wal import Recovered, ReplicationLog
 
 IDENTITY = Identity(cluster_id="c" * 16, member_id="a" * 16, node_id="node1")
 VOTE = HardState(term=1, voted_for=IDENTITY.member_id)
@@ -71,7 +71,7 @@ def segments(directory: Path) -> list[Path]:
 def record_ends(segment: Path) -> list[int]:
     """The offset at which each record ends, the file header's first."""
     with segment.open("rb") as file:
-        found = disk_format.scan(segment, file.fileno(), segment.stat().st_size)
+        found = wal_format.scan(segment, file.fileno(), segment.stat().st_size)
         records = [(offset, offset + size_bytes) for offset, size_bytes, _kind, _data in found]
     return [records[0][0], *(end for _offset, end in records)]
 
@@ -79,10 +79,10 @@ def record_ends(segment: Path) -> list[int]:
 def append_raw(directory: Path, hard_state: HardState | None, batch: list[Entry]) -> int:
     """Write a whole record that ``append`` would refuse, and return where it begins."""
     segment = segments(directory)[-1]
-    start = disk_format.record_start(record_ends(segment)[-1])
+    start = wal_format.record_start(record_ends(segment)[-1])
     with segment.open("r+b") as file:
         file.seek(start)
-        file.write(disk_format.encode_record(hard_state, encode_entries(batch)))
+        file.write(wal_format.encode_record(hard_state, encode_entries(batch)))
     return start
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 
-from raft.sockets import PortTakenError, listen
+from raft.transport.sockets import PortTakenError, listen
 
 
 def free_ports(count: int) -> list[int]:

@@ -13,13 +13,11 @@ from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple, cast
 
-from raft.core import RaftCore
-from raft.disk_log import ReplicationLog
-from raft.entries import Entry, EntryKind, HardState, Part
-from raft.founding import fit_log
-from raft.log import WINDOW_BYTES_MAX, RaftLog, entry_bytes
-from raft.membership import Member, MemberId, Membership, Snapshot
-from raft.messages import (
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind, HardState, Part
+from raft.core.log import WINDOW_BYTES_MAX, RaftLog, entry_bytes
+from raft.core.membership import Member, MemberId, Membership, Snapshot
+from raft.core.messages import (
     AppendEntries,
     AppendReply,
     ClockReport,
@@ -34,9 +32,11 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.reads import Reads
-from raft.ready import RaftConfig, Role
-from raft.waiting import Pending
+from raft.core.ready import RaftConfig, Role
+from raft.driver.bootstrap import fit_log
+from raft.requests.pending import Pending
+from raft.requests.read_index import Reads
+from raft.storage.wal import ReplicationLog
 
 CONFIG = RaftConfig(heartbeat_ticks=3, election_ticks_min=10, election_ticks_max=20)
 

@@ -15,18 +15,18 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Generic, Self, TypeVar
 
-from raft.config import NodeConfig
-from raft.disk_log import ReplicationLog
-from raft.driver import Driver
-from raft.entries import Entry, EntryKind, HardState
-from raft.errors import RaftError
-from raft.inbox import Inbox
-from raft.listener import PeerHandler, PeerListener
-from raft.machine import StateMachine
-from raft.membership import Identity, Member, MemberId, Membership, new_id
-from raft.messages import Message
+from raft.core.config import NodeConfig
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.errors import RaftError
+from raft.core.membership import Identity, Member, MemberId, Membership, new_id
+from raft.core.messages import Message
+from raft.core.state_machine import StateMachine
+from raft.driver.driver import Driver
+from raft.driver.inbox import Inbox
 from raft.node import RaftNode
 from raft.status import NodeStatus
+from raft.storage.wal import ReplicationLog
+from raft.transport.listener import PeerHandler, PeerListener
 from tests.raft.support.keys import KeysMachine, command
 from tests.raft.support.ports import free_ports
 from tests.raft.support.waits import PATIENCE_S, eventually

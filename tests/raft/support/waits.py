@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final, TypeVar
 
-from raft.errors import RaftError
+from raft.core.errors import RaftError
 
 T = TypeVar("T")
 

@@ -1,0 +1,1 @@
+"""Applying committed entries to the state machine, and checks of the result."""

@@ -1,0 +1,226 @@
+"""Applies committed entries, on one thread at a time.
+
+The thread ``raft-loop`` applies what is quick. Long work is left to the thread ``raft-applier``: large
+entries, entries that have to be read from the disk, and all that follows until it has caught up. The
+loop has peers and clients to listen to, and a peer that is not heard is taken for dead.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from operator import attrgetter
+from typing import Final
+
+from raft.apply.cluster_clock import ClusterClock
+from raft.apply.write_latency import Milestones
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import NewerProgramNeededError, StateError
+from raft.core.state_machine import APPLY_S_MAX, StateMachine
+from raft.storage.wal import ReplicationLog
+
+# The most that raft-applier takes at a time, and that the loop does.
+APPLY_BYTES_MAX: Final = 1024 * 1024
+QUICK_BYTES_MAX: Final = 64 * 1024
+
+_kind: Final = attrgetter("kind")
+
+
+class Applier:
+    """Has the state machine apply what is committed, and ends the wait of those who proposed it."""
+
+    def __init__(
+        self,
+        lock: threading.Lock,
+        core: RaftCore,
+        disk: ReplicationLog,
+        machine: StateMachine,
+        cluster_clock: ClusterClock,
+        *,
+        on_applied: Callable[[Sequence[Entry], Sequence[object]], None],
+        on_restored: Callable[[int], None],
+        on_halt: Callable[[str], None],
+    ) -> None:
+        """All are called with the lock held: ``on_applied(entries, results)``; ``on_restored(index)``
+        when a state has taken the place of entries; ``on_halt(why)`` when this node can apply no more.
+        """
+        # The node's lock, which guards the core and all that follows.
+        self._lock = lock
+        self._core = core
+        self._disk = disk
+        self._machine = machine
+        self._cluster_clock = cluster_clock
+        self._on_applied = on_applied
+        self._on_restored = on_restored
+        self._on_halt = on_halt
+        self.applied_index = machine.position.index
+        self.milestones = Milestones()
+        self.halt = ""  # why no more entries can be applied, for a person
+        self._stopping = self.is_aborted = False
+        # Whether a thread uses the state machine, and whether another one is to have it next.
+        self._is_taken = False
+        self._is_wanted = False
+        self._is_slow = False  # until raft-applier has caught up, it alone applies
+        # An entry that may be applied in part, if any. Until raft-applier has finished it, the state
+        # machine stays taken: nobody may save half of an entry.
+        self._unfinished: Sequence[Entry] = ()
+        # Notified when raft-applier has work; when the state machine goes to the thread that wants
+        # it.
+        self._due = threading.Condition(lock)
+        self._handed_over = threading.Condition(lock)
+
+    # ---- Threads raft-loop and raft-applier ----------------------------------------------------
+
+    @property
+    def has_work(self) -> bool:
+        """Whether there is something to apply, and nobody is at it."""
+        is_free = not (self._is_taken or self._is_slow or self.halt)
+        return is_free and self.applied_index < self._core.log.commit_index
+
+    def apply_committed(self, *, may_take_long: bool = False) -> None:
+        """Apply what is committed, unless another thread does. That one then goes on with it."""
+        if self.applied_index == self._core.log.commit_index or self._is_taken:
+            return  # as often
+        until_s = time.monotonic() + APPLY_S_MAX
+        is_busy = not may_take_long and self._machine.is_busy(APPLY_S_MAX)
+        bytes_max = APPLY_BYTES_MAX if may_take_long else QUICK_BYTES_MAX
+        while True:
+            with self._lock:
+                if self._is_taken or self._stopping or self.halt:
+                    return
+                first = self.applied_index + 1
+                if first > self._core.log.commit_index:
+                    return
+                if not may_take_long and (is_busy or time.monotonic() > until_s):
+                    self._is_slow = True
+                # None: they are on the disk, from which only raft-applier reads.
+                entries = self._core.entries_to_apply(first, bytes_max)
+                is_slow = self._is_slow or (entries and len(entries[0].data) > bytes_max)
+                if not entries or (is_slow and not may_take_long):
+                    self._due.notify()
+                    return
+                self._is_taken = True
+            self.milestones.committed(entries[-1].index)
+            self._apply(entries)
+
+    def _apply(self, entries: Sequence[Entry]) -> None:
+        """The caller has taken the state machine; this gives it back."""
+        results: Sequence[object] = ()
+        machine, halt = self._machine, ""
+        until_s = time.monotonic() + APPLY_S_MAX
+        try:
+            if EntryKind.PART in map(_kind, entries):
+                results = machine.parts.apply(entries, machine.apply, machine.stamped)
+            else:
+                results = machine.apply(entries)
+        except NewerProgramNeededError as error:
+            halt = str(error)
+        with self._lock:
+            self._is_slow = self._is_slow or time.monotonic() > until_s
+            # The first entry without a result may be applied in part.
+            self._unfinished = () if halt else entries[len(results) :][:1]
+            entries = entries[: len(results)]
+            if self._unfinished:
+                self._due.notify()
+            elif self._is_wanted:
+                # Otherwise this thread would take it again first: under load, always.
+                self._is_wanted = False
+                self._handed_over.notify()
+            else:
+                self._is_taken = False
+            self._follow_time_locked()
+            if entries:
+                if self._core.leads and entries[-1].term == self._core.term:
+                    self._cluster_clock.lead(self._core.membership.full.voters)
+                self.applied_index = entries[-1].index
+                self._core.applied_to(self.applied_index)
+                self._on_applied(entries, results)
+            if halt:
+                self._halt_locked(halt)
+
+    def _follow_time_locked(self) -> None:
+        """Entries may say what time it is."""
+        self._cluster_clock.reach(self._machine.last_stamp_ms)
+        self._cluster_clock.agreed_offset_ms = self._machine.clock_offset_ms
+
+    def _halt_locked(self, why: str) -> None:
+        self.halt = why
+        self._on_halt(why)
+
+    def stop_locked(self) -> None:
+        """Apply no more, and let ``run`` end."""
+        self._stopping = True
+        self._due.notify_all()
+
+    def abort_locked(self) -> None:
+        """A thread has failed, perhaps within the state machine: nobody may have that any more."""
+        self.is_aborted = True
+        self._handed_over.notify_all()
+
+    # ---- The state machine for one thread alone: to save its state, or to replace it -----------
+
+    @contextmanager
+    def alone(self) -> Iterator[None]:
+        """Wait until no thread applies; none does within this context. Raises StateError."""
+        with self._lock:
+            if self._is_taken:
+                self._is_wanted = True
+                while self._is_wanted and not self.is_aborted:
+                    self._handed_over.wait()
+            if self.is_aborted:
+                raise StateError("the node has failed")
+            self._is_taken = True
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._is_taken = False
+                self._due.notify()  # the others have left what was committed meanwhile
+
+    def restored_locked(self, index: int) -> None:
+        """The state machine has been given a state that has reached ``index``, or has loaded one.
+
+        The members may have agreed on things that this program does not know, as an entry may say.
+        """
+        self.applied_index = index
+        self._follow_time_locked()
+        try:
+            self._machine.require_program()
+        except NewerProgramNeededError as error:
+            self._halt_locked(str(error))
+        else:
+            self._on_restored(index)
+
+    # ---- Thread raft-applier -------------------------------------------------------------------
+
+    def run(self, upkeep: Callable[[], float]) -> None:
+        """Apply what the other threads leave, until stopped.
+
+        Now and then call ``upkeep``. It returns after how many seconds it is due again.
+        """
+        next_upkeep_s = 0.0
+        # Another thread may still leave an unfinished entry to this one.
+        while not (self.is_aborted or (self._stopping and not self._is_taken)):
+            if self._unfinished:
+                self._apply(self._unfinished)
+                continue
+            self.apply_committed(may_take_long=True)
+            with self._lock:
+                first = self.applied_index + 1
+                # Beyond stable_index the disk may still hold entries that were replaced in memory.
+                last = min(self._core.log.commit_index, self._core.log.stable_index)
+                on_disk = not (self._is_taken or self.halt) and first <= last
+                if on_disk:
+                    self._is_taken = True
+                else:
+                    self._is_slow = False
+                    if not self._unfinished:
+                        self._due.wait(max(0.0, next_upkeep_s - time.monotonic()))
+            if on_disk:
+                self._apply(self._disk.read(first, last, APPLY_BYTES_MAX))
+            if time.monotonic() >= next_upkeep_s:
+                wait_s = upkeep()
+                next_upkeep_s = time.monotonic() + wait_s

@@ -1,0 +1,178 @@
+"""Cluster time, which all members share. It is in milliseconds, and neither jumps nor stands still.
+
+A deadline in Unix time would be as wrong as the clock of the server that set it. If that clock was
+once a year ahead, a lock would last for a year. So stamps and deadlines count in a time of the
+cluster's own. It starts as Unix time when the cluster is founded. From then on:
+
+Rule 1: it goes on by a clock that nobody can set, and that also runs while the machine sleeps.
+Rule 2: members tell each other what time it is, and the latest time is right. So a new leader goes
+on where the old one was.
+Rule 3: a server that has just started only guesses, by its wall clock. It takes over the time of
+any server that is sure. If all have just started, the median of their wall clocks decides, as soon
+as the leader has applied its log.
+Rule 4: an entry of the log says how far Unix time is ahead (``StateMachine.clock_offset_ms``). The
+median of the members' wall clocks decides that, so one wrong clock changes nothing.
+
+The safety of the log does not depend on any of this. There is no lock here: the node's guards it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from statistics import median_high, median_low
+from typing import Final, NamedTuple
+
+from raft.core.membership import MemberId
+from raft.core.messages import ClockReport
+
+# A wall clock that has moved by less is worth neither an entry of the log nor a message.
+STEP_MS: Final = 250
+# One that differs by this much from the others' is worth a warning. It does no harm here, but may
+# elsewhere.
+FAR_OFF_S: Final = 5
+# The clock that goes on while the machine sleeps, and that nobody can set. The second name is macOS'.
+_STEADY: Final = getattr(time, "CLOCK_BOOTTIME", None) or time.CLOCK_MONOTONIC_RAW
+
+
+def steady_ms() -> float:
+    """Milliseconds since this machine was started, its sleep included, with a fraction.
+
+    Members tell each other whole milliseconds, rounded down. If this were whole too, each message
+    could drive their time ahead by one.
+    """
+    return time.clock_gettime_ns(_STEADY) / 1_000_000
+
+
+def wall_ms() -> int:
+    """Unix time as this machine has it."""
+    return time.time_ns() // 1_000_000
+
+
+class _Heard(NamedTuple):
+    """The latest report of a member."""
+
+    wall_ms: float  # its wall clock minus our steady clock
+    offset_ms: int | None  # its wall clock minus cluster time; None: it only guessed that time
+
+
+class ClusterClock:
+    """Cluster time as this server knows it."""
+
+    def __init__(
+        self,
+        member_id: MemberId,
+        last_stamp_ms: int,
+        offset_ms: int,
+        *,
+        steady: Callable[[], float] = steady_ms,
+        wall: Callable[[], int] = wall_ms,
+    ) -> None:
+        """The state's latest stamp, and how far Unix time is ahead by what was agreed there."""
+        self._member_id = member_id
+        self._steady = steady
+        self._wall = wall
+        self._last_stamp_ms = last_stamp_ms
+        self.agreed_offset_ms = offset_ms  # by the entries that have been applied
+        # Cluster time minus the steady clock. While ``is_sure``, it only grows.
+        self._ahead_ms = self._guess_ms()
+        self.is_sure = False
+        self._heard: dict[MemberId, _Heard] = {}
+        self._told_wall_ms = 0.0  # minus the steady clock, when the others were told last
+
+    def _guess_ms(self) -> float:
+        return max(self._last_stamp_ms, self._wall() - self.agreed_offset_ms) - self._steady()
+
+    def now_ms(self) -> int:
+        """The cluster time now. From any thread, without the lock."""
+        return int(self._steady() + self._ahead_ms)
+
+    def reach(self, stamp_ms: int) -> None:
+        """An entry with this stamp was applied, so it can't be earlier than that."""
+        self._last_stamp_ms = max(self._last_stamp_ms, stamp_ms)
+        self._ahead_ms = max(self._ahead_ms, stamp_ms - self._steady())
+
+    def hear(self, report: ClockReport) -> None:
+        """Another member has said what time it is."""
+        steady = self._steady()
+        # The sender read both clocks at one moment, so it does not matter how long the message
+        # took.
+        offset_ms = report.wall_ms - report.cluster_ms if report.is_sure else None
+        self._heard[report.sender] = _Heard(report.wall_ms - steady, offset_ms)
+        if report.is_sure:
+            # If ours was a guess, it may have been ahead.
+            known = self._ahead_ms if self.is_sure else self._last_stamp_ms - steady
+            self._ahead_ms = max(known, report.cluster_ms - steady)
+            self.is_sure = True
+
+    def lead(self, voters: Iterable[MemberId]) -> None:
+        """From now on the others go by this server's time.
+
+        Call this only after the leader has applied its log: the stamps and ``agreed_offset_ms``
+        count.
+        """
+        if not self.is_sure:
+            steady = self._steady()
+            walls_ms = [self._heard[v].wall_ms for v in voters if v in self._heard]
+            guess_ms = median_low([self._wall() - steady, *walls_ms]) - self.agreed_offset_ms
+            self._ahead_ms = max(self._last_stamp_ms - steady, guess_ms)
+            self.is_sure = True
+
+    def report(self, to: MemberId, term: int) -> ClockReport:
+        """The report for another member."""
+        if not self.is_sure:
+            self._ahead_ms = self._guess_ms()  # the wall clock may have been set since
+        now_ms, wall = self.now_ms(), self._wall()
+        return ClockReport(self._member_id, to, term, now_ms, wall, self.is_sure)
+
+    def has_jumped(self) -> bool:
+        """Whether someone has set the wall clock since this was last true."""
+        ahead_ms = self._wall() - self._steady()
+        if abs(ahead_ms - self._told_wall_ms) < STEP_MS:
+            return False
+        self._told_wall_ms = ahead_ms
+        return True
+
+    # ---- Unix time ----
+
+    def unix_us(self) -> int:
+        """Unix time as the members have agreed on it, in microseconds. From any thread, without the lock."""
+        return int(1000 * (self._steady() + self._ahead_ms + self.agreed_offset_ms))
+
+    def offsets_ms(self, members: Iterable[MemberId]) -> Mapping[MemberId, int]:
+        """How far these members' wall clocks are ahead of cluster time, if that is known."""
+        found = {m: self._offset_of(self._heard[m]) for m in members if m in self._heard}
+        found[self._member_id] = self._wall() - self.now_ms()
+        return found
+
+    def _offset_of(self, heard: _Heard) -> int:
+        if heard.offset_ms is not None:
+            return heard.offset_ms
+        # It only guessed cluster time, so ours counts. As it is now, because ours was a guess once,
+        # too.
+        return round(heard.wall_ms - self._ahead_ms)
+
+    def ahead_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:
+        """How far these members' wall clocks are ahead of what was agreed on, as far as known."""
+        offsets_ms = self.offsets_ms(members)
+        return {member_id: ms - self.agreed_offset_ms for member_id, ms in offsets_ms.items()}
+
+    @property
+    def trouble(self) -> str:
+        """The fault of this machine's wall clock, for a person; "" if it has none."""
+        ahead_s = self.ahead_ms([])[self._member_id] / 1000
+        if not self.is_sure or abs(ahead_s) < FAR_OFF_S:
+            return ""
+        where = "ahead of" if ahead_s > 0 else "behind"
+        return f"this machine's clock is {abs(ahead_s):.0f} s {where} the other members': set it"
+
+    def due_offset_ms(self, voters: Collection[MemberId], agreed_ms: int) -> int | None:
+        """The offset to agree on now, the median; None if ``agreed_ms`` is still right."""
+        offsets = self.offsets_ms(voters).values()
+        if 2 * len(offsets) <= len(voters):
+            return None  # the one clock that is known may be the wrong one
+        # With two members that differ there are two medians. The one closer to the old offset is
+        # right.
+        medians = (median_low(offsets), median_high(offsets))
+        offset_ms = min(medians, key=lambda ms: abs(ms - agreed_ms))
+        return None if abs(offset_ms - agreed_ms) < STEP_MS else offset_ms

@@ -1,0 +1,287 @@
+"""A small state, saved as a whole in one file.
+
+``State`` is what the program writes, three methods. ``StateFile`` makes a ``StateMachine`` of it. A
+state that takes seconds to save, or gigabytes, is better a StateMachine of its own, which can save
+only what has changed.
+
+The file ``state`` in the node's directory, which is also what another node is sent:
+
+    checksum        BLAKE2b of what follows
+    protocol        "RAFT", the protocol that the members have agreed on, how many parts
+                    of long commands follow; each of them behind its length
+    position        index, term, index of the membership, length of the membership; the membership
+    state           what ``State.save`` returned
+
+Until the members have agreed on a protocol, the second row is missing, so that older versions can read
+the file. It is replaced whole: a crash leaves the old file or the new one.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from hashlib import blake2b
+from io import BytesIO
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+from raft.core.chunks import Parts
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import NewerProgramNeededError, StateError
+from raft.core.membership import Membership, Snapshot
+from raft.core.state_machine import APPLY_S_MAX, StateMachine
+from raft.core.version import PROTOCOL, VERSION
+from raft.storage.disk import sync_directory, write_new
+
+log = logging.getLogger(__name__)
+
+CHECKSUM_BYTES: Final = 16
+_POSITION: Final = struct.Struct(">QQQI")
+_MAGIC: Final = b"RAFT"  # no index is so high that a position would begin with it
+_PROTOCOL: Final = struct.Struct(">4sII")
+_LENGTH: Final = struct.Struct(">I")
+
+
+class State(Protocol):
+    """The replicated state, as the program sees it.
+
+    Its methods are called by one thread at a time. ``Replica.read`` looks at it between them.
+    """
+
+    def apply(self, command: bytes) -> object:
+        """Change the state, and return what ``Replica.propose`` is to return.
+
+        Every node calls this with the same commands in the same order, and has to come to the same
+        state: so it must not look at a clock, a file or a random number. What the command needs of
+        them has to be in the command.
+
+        If this raises an exception, so does ``propose``. The state counts as it is left.
+        """
+
+    def save(self) -> bytes:
+        """All of the state. The node does nothing else meanwhile, so make it quick."""
+
+    def load(self, data: bytes) -> None:
+        """Become the state that ``save`` returned, on this node or another."""
+        if data:
+            raise NotImplementedError(f"{type(self).__name__} needs a method load(self, data)")
+
+
+class Failure:
+    """The result of a command that raised an exception."""
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
+
+
+class _Saved(NamedTuple):
+    """The content of the file."""
+
+    position: Snapshot
+    protocol: int
+    parts: Parts
+    data: bytes
+
+
+class StateFile(StateMachine):
+    """A ``State`` with its file."""
+
+    def __init__(self, directory: Path, state: State) -> None:
+        """Load what was saved there. Raises StateError if that is damaged, OSError, or what ``state`` does."""
+        self._path = directory / "state"
+        self._state = state
+        self._lock = threading.Lock()
+        self._holder: int | None = None  # the thread that has the lock
+        self.position = Snapshot(0, 0, Membership(), 0)
+        self._protocol, self._parts = 1, Parts()
+        if self._path.exists():
+            saved = _decode(self._path.read_bytes())
+            self.position = saved.position
+            self._load(saved)
+        else:
+            state.load(self._saved())  # or a bug in them would end all nodes at their first save
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """To look at the state, or to change it."""
+        with self._lock:
+            self._holder = threading.get_ident()
+            try:
+                yield
+            finally:
+                self._holder = None
+
+    def check_not_held(self) -> None:
+        """Raise RuntimeError if this thread would wait for itself."""
+        if self._holder == threading.get_ident():
+            raise RuntimeError("a Replica can't be called from its State, or from within read")
+
+    def _saved(self) -> bytes:
+        with self.held():
+            data = self._state.save()
+        if not isinstance(data, bytes | bytearray):
+            raise TypeError(f"State.save has to return bytes, not {type(data).__name__}")
+        return bytes(data)
+
+    def _load(self, saved: _Saved) -> None:
+        self._state.load(saved.data)
+        self._protocol, self._parts = saved.protocol, saved.parts
+
+    @property
+    def protocol(self) -> int:
+        return self._protocol
+
+    @property
+    def parts(self) -> Parts:
+        return self._parts
+
+    def apply(self, entries: Sequence[Entry]) -> list[object]:
+        results: list[object] = []
+        until_s = time.monotonic() + APPLY_S_MAX
+        with self.held():
+            for entry in entries:
+                if results and time.monotonic() > until_s:
+                    break
+                result: object = None
+                if entry.kind is EntryKind.COMMAND:
+                    try:
+                        result = self._state.apply(entry.data)
+                    except Exception as error:  # noqa: BLE001  # for the caller of propose
+                        log.info("State.apply raised %r index=%d", error, entry.index)
+                        result = Failure(error)
+                elif entry.kind is EntryKind.PROTOCOL:
+                    if int(entry.data) > PROTOCOL:
+                        if results:
+                            break  # it comes again, as the first
+                        raise NewerProgramNeededError(_too_new(int(entry.data)))
+                    self._protocol = max(self._protocol, int(entry.data))
+                results.append(result)
+        return results
+
+    def begin_save(self, position: Snapshot) -> Callable[[], None]:
+        data, protocol, parts = self._saved(), self._protocol, self._parts.saved()
+
+        def save() -> None:
+            new = self._path.with_suffix(".new")
+            write_new(new, _encode(position, protocol, parts, data))
+            self._replace_with(new)
+
+        return save
+
+    def _replace_with(self, new: Path) -> None:
+        new.replace(self._path)
+        sync_directory(self._path.parent)
+
+    def open_snapshot(self) -> FileReader:
+        return FileReader(self._path.read_bytes())
+
+    def receive_snapshot(self) -> FileWriter:
+        return FileWriter(self)
+
+    @property
+    def received_path(self) -> Path:
+        """Where a state that another node sent is written before it takes the place of this one."""
+        return self._path.with_suffix(".received")
+
+    def install(self, data: bytes) -> None:
+        """Make the file at ``received_path`` this node's, and its state this one."""
+        self._replace_with(self.received_path)
+        with self.held():
+            self._load(_decode(data))
+
+
+class FileReader:
+    """The saved state, for another node."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data: bytes | None = data
+        self.index = _decode(data).position.index
+        self.size_bytes = len(data)
+
+    def read(self, offset: int, bytes_max: int) -> bytes:
+        if (data := self._data) is None:
+            raise OSError(errno.EBADF, "the snapshot was closed")
+        return data[offset : offset + bytes_max]
+
+    def close(self) -> None:
+        self._data = None
+
+
+class FileWriter:
+    """A state that another node sends; in memory until it is complete."""
+
+    def __init__(self, machine: StateFile) -> None:
+        self._machine = machine
+        self._file = BytesIO()
+
+    @property
+    def received_bytes(self) -> int:
+        return self._file.tell()
+
+    def write(self, data: bytes) -> None:
+        self._file.write(data)
+
+    def finish(self) -> Snapshot:
+        data = self._file.getvalue()
+        position = _decode(data).position
+        # Here, where a full disk only means that the state has to be sent again.
+        write_new(self._machine.received_path, [data])
+        return position
+
+    def install(self) -> None:
+        self._machine.install(self._file.getvalue())
+
+    def abort(self) -> None:
+        self._machine.received_path.unlink(missing_ok=True)
+
+
+def without_state(position: Snapshot) -> bytes:
+    """The file of a node that knows only its position."""
+    return b"".join(_encode(position, 1, (), b""))
+
+
+def _too_new(protocol: int) -> str:
+    return (
+        f"the members have agreed on protocol {protocol}, and version {VERSION} of raft speaks only "
+        f"{PROTOCOL}: start the version that the others run"
+    )
+
+
+def _encode(position: Snapshot, protocol: int, parts: Sequence[bytes], data: bytes) -> list[bytes]:
+    content = [] if protocol == 1 else [_PROTOCOL.pack(_MAGIC, protocol, len(parts))]
+    for part in parts:
+        content += _LENGTH.pack(len(part)), part
+    members = position.membership.encode()
+    numbers = (position.index, position.term, position.membership_index, len(members))
+    content += _POSITION.pack(*numbers), members, data
+    checksum = blake2b(digest_size=CHECKSUM_BYTES)
+    for each in content:
+        checksum.update(each)
+    return [checksum.digest(), *content]
+
+
+def _decode(file: bytes) -> _Saved:
+    """Raises StateError."""
+    at = CHECKSUM_BYTES
+    if file[:at] != blake2b(memoryview(file)[at:], digest_size=CHECKSUM_BYTES).digest():
+        raise StateError("the saved state is damaged: its checksum is wrong")
+    protocol, count = 1, 0
+    if file.startswith(_MAGIC, at):
+        _, protocol, count = _PROTOCOL.unpack_from(file, at)
+        at += _PROTOCOL.size
+    if protocol > PROTOCOL:
+        raise StateError(_too_new(protocol))
+    parts = []
+    for _ in range(count):
+        (length,) = _LENGTH.unpack_from(file, at)
+        at += _LENGTH.size + length
+        parts.append(file[at - length : at])
+    index, term, membership_index, length = _POSITION.unpack_from(file, at)
+    at += _POSITION.size + length
+    position = Snapshot(index, term, Membership.decode(file[at - length : at]), membership_index)
+    return _Saved(position, protocol, Parts(parts), file[at:])

@@ -1,0 +1,105 @@
+"""Do all nodes hold the same state? Their hashes are compared while they run.
+
+All state machines apply the same entries, so they must agree. If one does not, there is a bug, or a
+machine with bad memory, and its clients would read wrong data. The leader asks every node for the
+hash of its state at one index; each answers when it has applied that index. If a majority of the
+voters agrees, a node that differs stops serving, and that may be the leader itself. If no majority
+agrees, nobody can be believed, so the leader stops serving. A witness has no state, and does not count.
+
+No I/O, no clock. ``raft/driver/cron.py`` asks the questions, and the caller holds the node's lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raft.core.membership import MemberId, Membership
+from raft.core.messages import HashReport
+
+
+class StateAudit:
+    """One node's part in the comparison."""
+
+    def __init__(self, me: MemberId) -> None:
+        self._me = me
+        self.trouble = ""  # why this node must not serve; set once
+        self.finding = ""  # on the leader: whose states differ
+        self.question: HashReport | None = None  # the leader's latest, not answered yet
+        self._own = (0, 0)  # (index, hash) of this node's last question or answer
+        self._answers: dict[MemberId, int] = {}  # on the leader: hashes for its last question
+
+    def ask(
+        self, term: int, peers: Iterable[MemberId], index: int, state_hash: int
+    ) -> list[HashReport]:
+        """For the leader: the question to every peer."""
+        self.question = None
+        self._own = (index, state_hash)
+        self._answers = {self._me: state_hash}
+        return [HashReport(self._me, peer, term, index, state_hash, False) for peer in peers]
+
+    def answer(self, applied_index: int, hash_there: int | None) -> list[HashReport]:
+        """For a follower: the answer, once it has applied the index in question.
+
+        ``hash_there`` is None if it does not know the hash there any more.
+        """
+        question = self.question
+        if question is None or question.applied_index > applied_index:
+            return []
+        self.question = None
+        if hash_there is None:
+            return []
+        index = question.applied_index
+        self._own = (index, hash_there)
+        return [HashReport(self._me, question.sender, question.term, index, hash_there, False)]
+
+    def on_report(
+        self, report: HashReport, membership: Membership, *, leads: bool
+    ) -> list[HashReport]:
+        """Take in a peer's report of the present term. Look at ``trouble`` afterwards."""
+        if leads:
+            return self._on_answer(report, membership.full)
+        if report.is_verdict:
+            self._judge(report.applied_index, report.state_hash)
+        else:
+            self.question = report
+        return []
+
+    def _on_answer(self, report: HashReport, membership: Membership) -> list[HashReport]:
+        index = self._own[0]
+        if report.applied_index != index:
+            return []  # an answer to an older question
+        self._answers[report.sender] = report.state_hash
+        if len(set(self._answers.values())) == 1:
+            if len(self._answers) == len(membership.members):
+                self.finding = ""
+            return []
+        for value in set(self._answers.values()):
+            if membership.has_quorum(m for m, answer in self._answers.items() if answer == value):
+                self._judge(index, value)
+                names = ", ".join(
+                    member.node_id
+                    for member in membership.members
+                    if self._answers.get(member.member_id, value) != value
+                )
+                self.finding = f"the state of {names} differs from the majority's"
+                return [
+                    HashReport(self._me, member.member_id, report.term, index, value, True)
+                    for member in membership.members
+                    if member.member_id != self._me
+                ]
+        if all(voter in self._answers for voter in membership.voters):
+            self._stop_serving(
+                f"the nodes' states differ at index {index} and no majority agrees",
+                "restore a backup into a new cluster",
+            )
+        return []
+
+    def _judge(self, index: int, state_hash: int) -> None:
+        if self._own[0] == index and self._own[1] != state_hash:
+            self._stop_serving(
+                f"this node's state differs from the majority's at index {index}",
+                "keep a copy of its data directory for a bug report, then start it with an empty one",
+            )
+
+    def _stop_serving(self, why: str, advice: str) -> None:
+        self.trouble = self.trouble or f"{why}: it no longer serves; {advice}"

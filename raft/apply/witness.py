@@ -1,0 +1,81 @@
+"""A witness: a voter that keeps the newest log, and has no state.
+
+It is for two good machines and a small one. It stores, acknowledges and votes like any voter. So what
+one *full* server and the witness hold survives the death of that server. It applies nothing, so it needs
+little memory, and it can neither serve callers nor send a state.
+
+Rule 1: it may stand and win, because it may have the longest log (paper 5.4.1). It leads only to give
+the others what they lack, and hands over as soon as one has all (``Leadership.successor``).
+Rule 2: nobody hands the leadership to it, and nobody names it as the leader (``RaftCore.leader``).
+Rule 3: it is sent the position of a state instead of the state, and sends neither.
+Rule 4: a cluster has at most one, and always a full voter with all that is committed
+(``Membership.objection_to``, ``RaftCore.change_membership``).
+Rule 5: it keeps a long log, and drops none of it while no full server leads.
+Rule 6: it never sets the cluster's time: it has not applied how far Unix time is ahead. Nor does a leader guess
+that time by its clock, which on a small machine may have no battery.
+Rule 7: its directory says that it is a witness. The membership can't: a change may leave it out.
+
+If a full server dies while the other one lacks more than the witness's log holds, nothing is served until
+the first one is back. Nothing is lost.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from raft.apply.file_state import FileReader, FileWriter, State, StateFile, without_state
+from raft.core.chunks import Parts
+from raft.core.entries import Entry
+from raft.core.membership import Snapshot
+
+# What it keeps in memory has to be small, however long its log is: the newest entries; a segment, which is
+# read as a whole at a start; and 24 bytes for each write to the log (``raft/storage/wal_index.py``).
+WINDOW_BYTES_MAX: Final = 1024 * 1024
+SEGMENT_BYTES_MAX: Final = 16 * 1024 * 1024
+TAIL_ENTRIES_MAX: Final = 1_000_000
+POSITION_BYTES_MAX: Final = 1024 * 1024  # nearly all of it is the membership
+
+
+class _Nothing(State):
+    """The state of a witness."""
+
+    def apply(self, command: bytes) -> None:
+        return None
+
+    def save(self) -> bytes:
+        return b""
+
+
+class WitnessMachine(StateFile):
+    """Skips each entry, and saves only how far it is."""
+
+    def __init__(self, directory: Path) -> None:
+        """Raises StateError or OSError."""
+        super().__init__(directory, _Nothing())
+
+    def apply(self, entries: Sequence[Entry]) -> list[object]:
+        return [None] * len(entries)
+
+    @property
+    def parts(self) -> Parts:
+        return Parts()
+
+    def receive_snapshot(self) -> FileWriter:
+        return _PositionWriter(self)
+
+
+class _PositionWriter(FileWriter):
+    """Takes no whole state, which a leader may send once it has removed this witness."""
+
+    def write(self, data: bytes) -> None:
+        if self.received_bytes + len(data) > POSITION_BYTES_MAX:
+            raise OSError(errno.EFBIG, "a witness takes no state")
+        super().write(data)
+
+
+def position_reader(position: Snapshot) -> FileReader:
+    """What a witness is sent instead of the state at this position."""
+    return FileReader(without_state(position))

@@ -1,0 +1,50 @@
+"""The settings of a node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from raft.core.messages import ANY_PROGRAM, Program
+from raft.core.ready import RaftConfig
+
+TICK_S: Final = 0.01
+
+
+@dataclass(frozen=True, slots=True)
+class NodeConfig:
+    """Give the same to every node of a cluster.
+
+    ``heartbeat_interval_s``: how often a leader shows that it lives.
+
+    ``election_timeout_min_s``, ``election_timeout_max_s``: a follower that hears no leader for this
+    long, chosen at random between the two, stands for election. If the leader's process has died,
+    which its port shows, that takes less than a second instead.
+
+    ``async_replication``: blind writes (``RaftNode.propose_later``) are done when the leader's own disk
+    has them: faster, but lost if the leader is. ``Replica`` makes no blind writes.
+
+    ``lease_reads``: reads need no message to the others, but may be stale if clocks run at different
+    rates, or the leader's process is suspended.
+
+    ``log_bytes_max``: the size of the log on disk. The state is saved, and the log compacted, at half of
+    it at the latest.
+
+    ``program``: the entries that the state machine understands (see ``StateMachine.level``).
+    """
+
+    heartbeat_interval_s: float = 2.0
+    election_timeout_min_s: float = 5.0
+    election_timeout_max_s: float = 8.0
+    async_replication: bool = False
+    lease_reads: bool = False
+    log_bytes_max: int = 64 * 1024 * 1024
+    program: Program = ANY_PROGRAM
+
+    def in_ticks(self) -> RaftConfig:
+        """The same for the core. Raises ValueError if the times don't fit each other."""
+        return RaftConfig(
+            heartbeat_ticks=max(1, round(self.heartbeat_interval_s / TICK_S)),
+            election_ticks_min=round(self.election_timeout_min_s / TICK_S),
+            election_ticks_max=round(self.election_timeout_max_s / TICK_S),
+        )

@@ -1,0 +1,815 @@
+"""Raft as a pure state machine: elections, the log, commits.
+
+Read it beside the paper ("In Search of an Understandable Consensus Algorithm", Ongaro and
+Ousterhout 2014), figure 2 above all, and Ongaro's thesis of the same year. The sections name the
+pages that they follow.
+
+Calls and messages go in, values come out:
+
+    tick()               time has passed      ready()                     write this, then send that
+    step(message)        a peer has spoken    leadership.append_for(x)    the next append to x
+    propose(payloads)    clients write        entries_to_apply(first)     what is committed
+    read_index()         a client reads       leadership.confirmed_round  which reads may go on
+
+Parts of the core with a subject of their own have their own files: ``raft/core/leadership.py`` (the
+leader's side of replication), ``raft/core/log.py``, ``raft/core/election_timer.py``, ``raft/core/learners.py``.
+``raft/apply/witness.py`` explains what is special about a witness; skip that at first.
+
+Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks, chance is
+the ``random.Random`` that the core is given. So the same calls always have the same results.
+Rule 2: a server keeps its word after a crash. Whatever a message claims (a term, a vote, an entry)
+has to be on disk before the message leaves. ``ready`` gives both together, and ``advance`` says
+that the write is durable. The server counts its own vote, and its own copy of an entry, only then.
+Rule 3: an assertion that fails means a bug of ours or a broken disk. The node must stop.
+
+Read on in ``raft/driver/driver.py``, which does what the core decides.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Container, Iterable, Sequence
+
+from raft.core.election_timer import ElectionTimer
+from raft.core.entries import Entry, EntryKind, HardState, kind_of
+from raft.core.errors import BusyError, NoLeaderError, NotLeaderError
+from raft.core.leadership import Leadership, ProgressState
+from raft.core.learners import due_change
+from raft.core.log import RaftLog
+from raft.core.membership import Member, MemberId, Membership, MembershipLog, Snapshot
+from raft.core.messages import (
+    AppendEntries,
+    AppendReply,
+    ImpossibleMessageError,
+    Message,
+    PayloadPiece,
+    PayloadReply,
+    Room,
+    SnapshotChunk,
+    SnapshotOutcome,
+    SnapshotReply,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
+from raft.core.ready import RaftConfig, Ready, Role
+
+
+class RaftCore:
+    """One server's part in Raft."""
+
+    def __init__(
+        self,
+        member_id: MemberId,
+        config: RaftConfig,
+        log: RaftLog,
+        hard_state: HardState,
+        memberships: Iterable[tuple[int, Membership]],
+        rng: random.Random,
+        *,
+        commit_index: int = 0,
+        is_witness: bool = False,
+    ) -> None:
+        """The durable state covers ``commit_index``; ``memberships`` are its own and the log's."""
+        self.member_id = member_id
+        self.config = config
+        self.is_witness = is_witness
+        # Persistent state (paper figure 2). ``ready`` hands out every change of it.
+        assert log.last_term <= hard_state.term, "a log of a term that nobody has heard of"
+        self.term, self.voted_for = hard_state
+        self.log = log
+        self._saved_hard_state = hard_state
+        # Volatile state.
+        log.commit_to(commit_index)
+        self.role = Role.FOLLOWER
+        self.leader_id: MemberId | None = None
+        self._votes: dict[MemberId, bool] = {}  # of the present campaign
+        self._needs_all = False  # every voter has to grant its pre-vote, not just a majority
+        self._memberships = MembershipLog(member_id, memberships)
+        self.membership = self._memberships.latest
+        self._has_vote = self.membership.is_voter(member_id)
+        self._timer = ElectionTimer(config, rng)
+        if self.membership.voters == (member_id,):
+            self._timer.timeout_ticks = 1  # no other leader can be alive: work at once
+        # The driver sets these two: whether this server is fit to lead, and what its disk has left.
+        self.may_campaign = True
+        self.room = Room.PLENTY
+        self._notices: list[str] = []
+        self.leadership = Leadership(member_id, config, log, self._notices)
+        self.leaders_commit_index = 0  # as this follower was told last
+        self.has_refused = False  # the last append: its log does not meet the leader's yet
+        # Left from earlier leaderships: how far the last one had committed, and its term. A
+        # server that voted for itself before it was started may have led.
+        self.led_commit_index = 0
+        self._led_term = self.term if self.voted_for == member_id else 0
+        # On the way to the disk.
+        self._messages: list[Message] = []
+        self._log_base: tuple[int, int] | None = None
+        self._ready_out: Ready | None = None
+        self.truncated_count = 0  # entries that this server ever had to give up
+
+    # ---- Time ----------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """One tick has passed."""
+        if self.role is Role.LEADER:
+            self._tick_leader()
+        elif self._timer.tick():
+            # Even if no campaign follows: a silent leader is owed no loyalty (thesis 4.2.3).
+            self.leader_id = None
+            if not self._memberships.may_stand(self.log.commit_index):
+                if not self.is_removed:
+                    self._ask_voters(pre_vote=True)  # for a sign of life; the answer elects no one
+            elif self.may_campaign:
+                self._campaign(pre_vote=True)
+        elif self._timer.asks_all() and self.may_campaign and self._has_vote:
+            self._campaign(pre_vote=True, needs_all=True)
+
+    def _tick_leader(self) -> None:
+        self.leadership.tick()
+        if not self.membership.has_quorum(self.leadership.answering):
+            # Check-quorum: clients must not wait for a leader that is cut off (thesis 6.2).
+            self._become_follower(self.term, None)
+            return
+        if self.is_witness:
+            self._go_on_with_transfer()
+        elif self._may_change_membership:
+            self.leadership.forget_outsiders(self._memberships.latest_index)
+            if (changed := due_change(self.leadership)) is not None:
+                self._propose_membership(changed)
+
+    def hear_bytes(self, member_id: MemberId) -> bool:
+        """Some of a long message has arrived, which is a sign of life. True: it is the leader's."""
+        self.leadership.hear(member_id)
+        if self.role is not Role.FOLLOWER or self.leader_id != member_id:
+            return False
+        self._timer.put_off()
+        return True
+
+    def leader_died(self, member_id: MemberId) -> None:
+        """There is evidence that this member's process is gone, not merely silent.
+
+        If it led, this server soon stands for election, and no longer holds others to that leader.
+        If the evidence is wrong, that costs an election and no safety.
+        """
+        if self.role is not Role.LEADER and self.leader_id == member_id:
+            self.leader_id = None
+            others = set(self.membership.full.voters) - {member_id}
+            # A witness comes last: it could only hand the leadership on.
+            rank = sum(self.is_witness or other < self.member_id for other in others)
+            self._timer.leader_died(rank)
+
+    # ---- Messages ------------------------------------------------------------------------------
+
+    def step(self, message: Message) -> None:
+        """Take in a message from a peer. Raises ImpossibleMessageError."""
+        if message.term > self.term:
+            if not self._accept_newer_term(message):
+                return
+        elif message.term < self.term:
+            self._answer_older_term(message)
+            return
+        match message:
+            case AppendEntries():
+                self._on_append(message)
+            case AppendReply():
+                self._on_append_reply(message)
+            case VoteRequest():
+                self._on_vote_request(message)
+            case VoteReply():
+                self._on_vote_reply(message)
+            case SnapshotChunk() | PayloadPiece():
+                self._hear_leader(message.sender)
+            case SnapshotReply() | PayloadReply():
+                self.leadership.hear(message.sender)
+            case TimeoutNow():
+                self._on_timeout_now()
+            case _:
+                raise TypeError(f"not a message for the core: {message}")
+
+    def _accept_newer_term(self, message: Message) -> bool:
+        """Move to the message's term if it has the right to move us; False: ignore it."""
+        match message:
+            case VoteRequest() if self._hears_leader and not message.transfer:
+                # A leader that works must not be disturbed (thesis 4.2.3). The server that asks may
+                # have been removed without knowing it.
+                self.leadership.tell_outsider(message.sender)
+                return False
+            case VoteRequest(pre_vote=True) | VoteReply(pre_vote=True, granted=True):
+                return True  # a term that is only asked about; ours stays
+            case AppendEntries() | SnapshotChunk() | PayloadPiece():
+                self._become_follower(message.term, message.sender)
+            case _:
+                self._become_follower(message.term, None)
+        return True
+
+    def silent_ticks(self, member_id: MemberId) -> int | None:
+        """How long ago this server heard that one; None: a follower hears only its leader."""
+        if self.role is Role.LEADER:
+            progress = self.leadership.progress.get(member_id)
+            return None if progress is None else self.leadership.now_ticks - progress.heard_ticks
+        return self._timer.elapsed_ticks if member_id == self.leader_id else None
+
+    @property
+    def _hears_leader(self) -> bool:
+        if self.role is Role.LEADER:
+            return True
+        return (
+            self.leader_id is not None
+            and self._timer.elapsed_ticks < self.config.election_ticks_min
+        )
+
+    def _answer_older_term(self, message: Message) -> None:
+        """Tell a leader or a candidate of an older term that there is a newer one.
+
+        Answers from an older term are ignored: what they say may no longer be true of this term.
+        """
+        match message:
+            case AppendEntries() | SnapshotChunk() | PayloadPiece():
+                # Only the term, not the round. By now the sender may lead our term, and would take
+                # a round of its earlier leadership for one of this (thesis 6.4).
+                self._messages.append(
+                    AppendReply(self.member_id, message.sender, self.term, False, 0, 0)
+                )
+            case VoteRequest():
+                self._answer_vote(message, granted=False)
+
+    # ---- Elections (paper 5.2 and 5.4.1; thesis 9.6) -------------------------------------------
+
+    def _become_follower(self, term: int, leader_id: MemberId | None) -> None:
+        assert term >= self.term
+        if term > self.term:
+            self.term = term
+            self.voted_for = None  # never within a term, or this server could vote twice in it
+        if self.role is Role.LEADER:
+            self._timer.restart()
+            self.led_commit_index = self.log.commit_index
+            # The driver tells those who wait for writes and reads.
+            self.leadership = Leadership(self.member_id, self.config, self.log, self._notices)
+        self.role = Role.FOLLOWER
+        self.leader_id = leader_id
+        self._votes = {}
+
+    def _campaign(self, *, pre_vote: bool, transfer: bool = False, needs_all: bool = False) -> None:
+        """Ask for votes. With ``pre_vote`` only ask whether an election could be won (thesis 9.6).
+
+        Without that question, a server that was cut off would come back with a higher term, and
+        depose a leader that works. With ``needs_all`` one voter is enough to prevent the election.
+        """
+        self._votes = {}
+        self._needs_all = needs_all
+        self.leader_id = None
+        if pre_vote:
+            self.role = Role.PRE_CANDIDATE
+            self._votes[self.member_id] = True
+            if self.membership.has_quorum(self._votes):
+                self._campaign(pre_vote=False)
+                return
+        else:
+            self.role = Role.CANDIDATE
+            self.term += 1
+            self.voted_for = self.member_id  # counted in ``advance``, when it is on disk
+            # The timeout is not put off, as by a vote for another. If messages are slow and come in
+            # bursts, two candidates would begin to count at the same moment, again and again, and
+            # split the votes.
+            self._timer.voted()
+        self._ask_voters(pre_vote=pre_vote, transfer=transfer)
+
+    def _ask_voters(self, *, pre_vote: bool, transfer: bool = False) -> None:
+        for voter in self.membership.voters:
+            if voter != self.member_id:
+                self._messages.append(
+                    VoteRequest(
+                        sender=self.member_id,
+                        to=voter,
+                        term=self.term + 1 if pre_vote else self.term,
+                        last_index=self.log.last_index,
+                        last_term=self.log.last_term,
+                        pre_vote=pre_vote,
+                        transfer=transfer,
+                    )
+                )
+
+    def _on_vote_request(self, message: VoteRequest) -> None:
+        up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)
+        if message.pre_vote:
+            # The answer changes nothing here: not the term, the vote or the timer.
+            granted = up_to_date and message.term > self.term and not self._hears_leader
+        else:
+            granted = up_to_date and self.voted_for in (None, message.sender)
+            granted = granted and self.leader_id is None
+            if granted:
+                self.voted_for = message.sender
+                self._timer.put_off()
+                self._timer.voted()
+        self._answer_vote(message, granted=granted)
+
+    def _answer_vote(self, request: VoteRequest, *, granted: bool) -> None:
+        term = request.term if granted else self.term
+        self._messages.append(
+            VoteReply(self.member_id, request.sender, term, granted, request.pre_vote)
+        )
+
+    def _on_vote_reply(self, message: VoteReply) -> None:
+        if message.pre_vote:
+            if self.role is not Role.PRE_CANDIDATE:
+                return
+            if message.granted and message.term != self.term + 1:
+                return
+        elif self.role is not Role.CANDIDATE:
+            return
+        self._count_vote(message.sender, message.granted)
+
+    def _count_vote(self, voter: MemberId, granted: bool) -> None:
+        self._votes[voter] = granted  # by voter, so that a repeated answer counts once
+        if self._needs_all and not all(map(self._votes.get, self.membership.voters)):
+            return  # a leader may live; all are asked again soon
+        if self.membership.has_quorum(m for m, yes in self._votes.items() if yes):
+            if self.role is Role.PRE_CANDIDATE:
+                self._campaign(pre_vote=False)
+            else:
+                self._become_leader()
+        elif self.membership.has_quorum(m for m, yes in self._votes.items() if not yes):
+            self._become_follower(self.term, None)
+
+    def _become_leader(self) -> None:
+        assert self.role is Role.CANDIDATE
+        assert self.membership.has_quorum(m for m, granted in self._votes.items() if granted)
+        self.role = Role.LEADER
+        self._led_term = self.term
+        self.leader_id = self.member_id
+        self._timer.election_won()
+        self.leadership = Leadership(
+            self.member_id,
+            self.config,
+            self.log,
+            self._notices,
+            self.term,
+            is_witness=self.is_witness,
+        )
+        self.leadership.follow(self.membership)
+        # A leader can only commit earlier entries together with one of its own term (paper 5.4.2),
+        # and reads wait for that too (thesis 6.4). So append one now.
+        self._append(EntryKind.NOOP, [b""])
+
+    @property
+    def serving_id(self) -> MemberId | None:
+        """The leader, as far as this server knows, unless that is a witness, which serves nobody."""
+        witness_id = self.member_id if self.is_witness else self.membership.witness_id
+        return None if self.leader_id == witness_id else self.leader_id
+
+    @property
+    def leader(self) -> Member | None:
+        """The same as a member."""
+        serving_id = self.serving_id
+        return None if serving_id is None else self.membership.get(serving_id)
+
+    @property
+    def leads(self) -> bool:
+        """Whether this server leads, and is there for callers."""
+        return self.role is Role.LEADER and not self.is_witness
+
+    def not_leader(self) -> NotLeaderError | NoLeaderError:
+        """The error for callers that take this server for the leader."""
+        leader = self.leader
+        if leader is None or leader.member_id == self.member_id:
+            return NoLeaderError()
+        return NotLeaderError(leader)
+
+    def give_way(self) -> None:
+        """Stop leading; another may, and this server again later."""
+        if self.role is Role.LEADER:
+            self._become_follower(self.term, None)
+
+    def step_down(self) -> None:
+        """Stop leading, and do not stand again: this server's state machine can't be trusted."""
+        self.may_campaign = False
+        if self.role is not Role.FOLLOWER:
+            self._become_follower(self.term, None)
+
+    # ---- Replication, the follower's side (paper 5.3) ------------------------------------------
+
+    def _hear_leader(self, sender: MemberId) -> None:
+        if self.leader_id not in (None, sender):
+            raise ImpossibleMessageError(f"two leaders in term {self.term}")
+        if self.role is not Role.FOLLOWER or self.leader_id is None:
+            self._become_follower(self.term, sender)
+        self._timer.leader_lives()
+
+    def _on_append(self, message: AppendEntries) -> None:
+        self._hear_leader(message.sender)
+        self.leaders_commit_index = max(self.leaders_commit_index, message.commit_index)
+        log = self.log
+        base = log.first_index - 1
+        if message.prev_index >= base and message.prev_term < log.term_at(base):
+            raise ImpossibleMessageError(f"a leader whose log differs at {base}, a committed entry")
+        self.has_refused = not log.matches(message.prev_index, message.prev_term)
+        if self.has_refused:
+            index = log.last_index_up_to_term(message.prev_index, message.prev_term)
+            self._refuse_append(message, index, log.term_at(index))
+            return
+        self._merge(message.entries)
+        # The logs are known to agree up to here. Later entries of ours may differ from the
+        # leader's, so it is not committed, whatever the leader's commit index says (paper figure
+        # 2).
+        last_verified = message.prev_index + len(message.entries)
+        self._commit_to(min(message.commit_index, last_verified))
+        if message.entries or message.round:
+            self._messages.append(
+                AppendReply(
+                    sender=self.member_id,
+                    to=message.sender,
+                    term=self.term,
+                    success=True,
+                    match_index=last_verified,
+                    round=message.round,
+                    room=self.room,
+                )
+            )
+
+    def _merge(self, entries: Sequence[Entry]) -> None:
+        """Add what is new, and truncate only if an entry conflicts.
+
+        An old message may arrive late. To truncate after its entries would take back newer ones,
+        which this server has acknowledged.
+        """
+        for position, entry in enumerate(entries):
+            if entry.index > self.log.last_index:
+                self._append_entries(entries[position:])
+                return
+            if not self.log.matches(entry.index, entry.term):
+                if entry.index <= self.log.commit_index:
+                    text = f"a leader that would replace {entry.index}, a committed entry"
+                    raise ImpossibleMessageError(text)
+                self._truncate_from(entry.index)
+                self._append_entries(entries[position:])
+                return
+
+    def _truncate_from(self, index: int) -> None:
+        count = self.log.last_index - index + 1
+        self.truncated_count += count
+        self._notices.append(f"rolled back entries={count}")
+        self.log.truncate_from(index)
+        self._memberships.truncate_from(index)
+        self._use_latest_membership()
+
+    def _refuse_append(self, request: AppendEntries, hint_index: int, hint_term: int) -> None:
+        self._messages.append(
+            AppendReply(
+                sender=self.member_id,
+                to=request.sender,
+                term=self.term,
+                success=False,
+                match_index=0,
+                round=request.round,
+                prev_index=request.prev_index,
+                hint_index=hint_index,
+                hint_term=hint_term,
+                room=self.room,
+            )
+        )
+
+    # ---- Replication, the leader's side: what is committed (paper 5.3, 5.4.2) ------------------
+
+    def propose(self, payloads: Sequence[bytes], *, mark: bytes = b"") -> int:
+        """Append commands and return the index of the first. A ``mark`` goes before them.
+
+        Raises NotLeaderError, NoLeaderError or BusyError; then nothing was appended.
+        """
+        if not self.leads:
+            raise self.not_leader()
+        if self.leadership.heir is not None:
+            raise NoLeaderError("the leadership is being handed over; try again")
+        if self.leadership.is_full:
+            raise BusyError("too many writes wait for a majority; try again")
+        if mark:
+            self._append(EntryKind.MARK, [mark])
+        return self._append(EntryKind.COMMAND, payloads)
+
+    def _append(self, kind: EntryKind, payloads: Sequence[bytes]) -> int:
+        first, term = self.log.last_index + 1, self.term
+        entries = [
+            Entry(index, term, kind_of(data, kind), data)
+            for index, data in enumerate(payloads, first)
+        ]
+        self.leadership.appended(entries)
+        self._append_entries(entries)
+        return first
+
+    def _append_entries(self, entries: Sequence[Entry]) -> None:
+        self.log.append(entries)
+        for entry in entries:
+            if entry.kind is EntryKind.MEMBERSHIP:
+                self._memberships.append(entry.index, Membership.decode(entry.data))
+                self._use_latest_membership()
+
+    def _on_append_reply(self, message: AppendReply) -> None:
+        if self.leadership.on_reply(message):
+            self._advance_commit()
+            self._go_on_with_transfer()
+
+    def _advance_commit(self) -> None:
+        """Commit what a majority has on disk."""
+        index = self.leadership.majority_index
+        # A majority is not enough for an entry of an earlier term: another leader could still
+        # replace it. It is committed together with the first entry of this term (paper 5.4.2,
+        # figure 8).
+        if index >= self.leadership.first_index:
+            self._commit_to(index)
+            if not self._has_vote and self.membership_is_settled:
+                # This leader has removed itself, and was needed until that was committed (thesis
+                # 4.2.2). Another one need not wait for the election timeout.
+                if (heir := self.leadership.able_heir(None, ())) is not None:
+                    self._messages.append(TimeoutNow(self.member_id, heir, self.term))
+                self._become_follower(self.term, None)
+
+    def _commit_to(self, index: int) -> None:
+        if index > self.log.commit_index:
+            self.log.commit_to(index)
+            self.leadership.committed(index)
+
+    # ---- Reads (thesis 6.4) --------------------------------------------------------------------
+
+    def read_index(self) -> int:
+        """The entry that a read which arrives now has to see. Raises NotLeaderError or NoLeaderError.
+
+        The read must also know that no other leader was elected by now: see ``raft/requests/read_index.py``.
+        """
+        if not self.leads:
+            raise self.not_leader()
+        # A new leader's commit index may be behind the cluster's. But all that others have committed
+        # stands before its own first entry.
+        return max(self.log.commit_index, self.leadership.first_index)
+
+    @property
+    def committed_in_own_term(self) -> bool:
+        """Whether this leader's commit index is known to be the cluster's."""
+        return self.role is Role.LEADER and self.log.commit_index >= self.leadership.first_index
+
+    # ---- Changes of membership (thesis 4) ------------------------------------------------------
+
+    def change_membership(self, changed: Membership) -> int:
+        """Append a membership in which one member is new, gone or moved; returns the entry's index.
+
+        It is in force at once. With one voter more or less, any majority before the change and any
+        after it have a server in common, so there can't be two leaders (thesis 4.1).
+
+        A new member starts as a learner and gets its vote by itself (``raft/core/learners.py``). A
+        removed one gets the log for a while longer, to learn of it; its id never comes back.
+
+        Raises NotLeaderError, NoLeaderError or BusyError. ``Membership`` knows the objections that
+        no time cures.
+        """
+        before = self.membership
+        assert changed != before
+        assert changed.voters, "without a voter there is no cluster"
+        assert set(changed.voters) <= set(before.voters), "a vote is earned by catching up"
+        assert len(before.voters) - len(changed.voters) <= 1, "one change at a time"
+        return self._propose_membership(changed)
+
+    def _propose_membership(self, changed: Membership) -> int:
+        if not self.leads:
+            raise self.not_leader()
+        if not self._may_change_membership:
+            raise BusyError("another change is under way; try again")
+        # Without a majority the change could neither be committed nor taken back.
+        answering = self.leadership.answering
+        if not changed.has_quorum(answering):
+            count = len(set(answering).intersection(changed.voters))
+            raise BusyError(
+                f"of the {len(changed.voters)} voters after this change only {count} answer now, "
+                f"and {changed.quorum} are needed; bring the others back first"
+            )
+        if changed.witness_id is not None and not self.leadership.keeps_state(changed):
+            raise BusyError("no voter that would be left has all the data yet; wait until one has")
+        return self._append(EntryKind.MEMBERSHIP, [changed.encode()])
+
+    @property
+    def membership_is_settled(self) -> bool:
+        """Whether the latest change is committed, so that it can't be taken back."""
+        return self._memberships.latest_index <= self.log.commit_index
+
+    @property
+    def _may_change_membership(self) -> bool:
+        # One change at a time. And none before an entry of the own term is committed: an earlier
+        # leader may have begun a change of its own, and the majorities of the two need not meet
+        # (thesis 4.1).
+        may_change = self.committed_in_own_term and self.membership_is_settled
+        return may_change and self.leadership.heir is None
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this server was a member and, by a committed change, is none any more.
+
+        A server that never got the entry that added it can't know: its driver asks the others.
+        """
+        return not self._has_vote and self._memberships.is_removed(self.log.commit_index)
+
+    @property
+    def failures_tolerated(self) -> int:
+        """How many more voters may fail. A leader counts only those that answer."""
+        if self.role is Role.LEADER:
+            return self.leadership.failures_tolerated
+        return self.membership.failures_tolerated
+
+    def _use_latest_membership(self) -> None:
+        self.membership = self._memberships.latest
+        self._has_vote = self.membership.is_voter(self.member_id)
+        if self.role is Role.LEADER:
+            self.leadership.follow(self.membership)
+
+    # ---- Leadership transfer (thesis 3.10) -----------------------------------------------------
+
+    def transfer_to(
+        self, target: MemberId | None, *, unfit: Container[MemberId] = frozenset()
+    ) -> None:
+        """Hand the leadership to a voter, or (None) to the one whose log is furthest.
+
+        Until that is over, new proposals are refused, so that everything can be committed first.
+        The driver knows which servers are ``unfit``: they would not stand. Raises NotLeaderError,
+        NoLeaderError or BusyError.
+        """
+        if not self.leads:
+            raise self.not_leader()
+        if not self.committed_in_own_term or self.leadership.heir is not None:
+            raise BusyError("a change of leadership is under way; try again")
+        heir = self.leadership.able_heir(target, unfit)
+        if heir is None:
+            raise BusyError("no other voter can take over now, or not the one that is named")
+        self.leadership.heir, self.leadership.heir_since_ticks = heir, self.leadership.now_ticks
+        self._go_on_with_transfer()
+
+    def _go_on_with_transfer(self) -> None:
+        """Tell the target to campaign, once everything is committed and the target has it all."""
+        if self.is_witness:
+            if (successor := self.leadership.successor()) is not None:
+                self._messages.append(TimeoutNow(self.member_id, successor, self.term))
+            return
+        target = self.leadership.heir
+        if target is None or self.log.commit_index < self.log.last_index:
+            return
+        if self.leadership.progress[target].match_index == self.log.last_index:
+            self._messages.append(TimeoutNow(self.member_id, target, self.term))
+
+    def _on_timeout_now(self) -> None:
+        if self.role is Role.FOLLOWER and self.may_campaign and self._has_vote:
+            self._campaign(pre_vote=False, transfer=True)
+
+    # ---- Snapshots (paper section 7) -----------------------------------------------------------
+
+    @property
+    def may_drop_log(self) -> bool:
+        """Not on a witness while no full server leads: the others may need all that it has."""
+        return not self.is_witness or self.serving_id is not None
+
+    def compacted_to(self, first_index: int) -> None:
+        """The log on disk now begins at ``first_index``: a durable state covers what was before."""
+        self.log.compact(first_index)
+        self._memberships.compact(first_index)
+        self.leadership.compacted()
+
+    def membership_at(self, index: int) -> tuple[int, Membership]:
+        """The membership at a committed ``index``, to be saved with the state there.
+
+        Behind the index of the entry that brought it.
+        """
+        assert self.log.first_index - 1 <= index <= self.log.commit_index
+        return self._memberships.at(index)
+
+    def answer_chunk(
+        self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
+    ) -> None:
+        """Answer the leader with the next Ready, so that what the answer rests on is durable.
+
+        A chunk of an older term gets no answer: its leader has been deposed.
+        """
+        if chunk.term == self.term:
+            self._messages.append(
+                SnapshotReply(
+                    sender=self.member_id,
+                    to=chunk.sender,
+                    term=self.term,
+                    snapshot_id=chunk.snapshot_id,
+                    received_bytes=received_bytes,
+                    outcome=outcome,
+                )
+            )
+
+    def restore(self, snapshot: Snapshot) -> None:
+        """This server's durable state is now one that it was sent, which covers ``snapshot.index``.
+
+        A log that agrees with the state is kept (paper figure 13, step 6). Any other is emptied: in
+        memory now, on disk with the next Ready. If as much was committed here meanwhile, nothing
+        changes.
+        """
+        index, term, *_ = snapshot
+        if index <= self.log.commit_index:
+            return
+        if self.log.matches(index, term):
+            self._commit_to(index)
+            self._memberships.restore(snapshot, index)
+        else:
+            assert self.role is not Role.LEADER, "a committed entry is missing"
+            commit_index = self.log.commit_index
+            self.truncated_count += max(0, self.log.last_index - index)
+            if self.log.last_index > commit_index and self.log.last_term == self._led_term:
+                # These entries it took from clients as a leader, and had no majority for. Some of
+                # them may have been committed by the next leader, and be part of the state.
+                uncommitted = self.log.last_index - commit_index
+                self._notices.append(f"rolled back entries={uncommitted} at most")
+            self.log.reset(index, term)
+            self._log_base = (index, term)
+            self._memberships.truncate_from(index + 1)
+            self._memberships.restore(snapshot, commit_index)
+        self._use_latest_membership()
+
+    # ---- To the disk, to the state machine -----------------------------------------------------
+
+    @property
+    def has_ready(self) -> bool:
+        """Whether ``ready`` would give something."""
+        return self._ready_out is None and (
+            bool(self._messages)
+            or self.log.has_unwritten
+            or self._log_base is not None
+            or self._saved_hard_state != (self.term, self.voted_for)
+        )
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a Ready is out and has not come back by ``advance``."""
+        return self._ready_out is not None
+
+    @property
+    def may_answer_at_once(self) -> bool:
+        """Whether the term is on disk, so that a message that claims nothing else may leave."""
+        return self._saved_hard_state.term == self.term
+
+    def ready(self) -> Ready | None:
+        """The entries to write, and the messages to send then. ``advance`` comes before the next one."""
+        if not self.has_ready:
+            return None
+        hard_state = HardState(self.term, self.voted_for)
+        messages, self._messages = tuple(self._messages), []
+        self._ready_out = Ready(
+            hard_state=hard_state if hard_state != self._saved_hard_state else None,
+            entries=self.log.take_unwritten(),
+            messages=messages,
+            log_base=self._log_base,
+        )
+        self._log_base = None
+        return self._ready_out
+
+    def advance(self, ready: Ready) -> None:
+        """``ready`` is durable, and its messages may be sent."""
+        assert ready is self._ready_out
+        self._ready_out = None
+        if ready.hard_state is not None:
+            self._saved_hard_state = ready.hard_state
+            if self.role is Role.CANDIDATE and ready.hard_state == (self.term, self.member_id):
+                self._count_vote(self.member_id, True)
+        if ready.entries:
+            self.log.written(ready.entries[-1])
+            if self.role is Role.LEADER:
+                self._advance_commit()
+                self._go_on_with_transfer()
+
+    def entries_to_apply(self, first: int, bytes_max: int) -> tuple[Entry, ...] | None:
+        """Committed entries from ``first`` on; None: read them from disk.
+
+        Read no further than ``log.stable_index`` there. Beyond it, the disk may still hold an entry
+        that was replaced in memory, even if the new one is committed.
+        """
+        commit_index = self.log.commit_index
+        if first > commit_index:
+            return ()
+        entries = self.log.entries(first, bytes_max)
+        if entries and entries[-1].index > commit_index:
+            return entries[: commit_index - first + 1]
+        return entries
+
+    def applied_to(self, index: int) -> None:
+        """The state machine has applied ``index``, so the log may let go of memory before it."""
+        assert index <= self.log.commit_index
+        self.log.trim(index)
+
+    def take_notices(self) -> list[str]:
+        """News for an operator since the last call."""
+        notices = self._notices[:]
+        self._notices.clear()
+        return notices
+
+    def check_invariants(self) -> None:
+        """Assert the invariants that hold between any two calls."""
+        log = self.log
+        assert log.first_index - 1 <= log.commit_index <= log.last_index
+        assert log.stable_index <= log.last_index
+        assert log.last_term <= self.term
+        assert self._saved_hard_state.term <= self.term
+        if self.role is Role.LEADER:
+            assert self.leader_id == self.member_id
+            assert self.voted_for == self.member_id
+            for progress in self.leadership.progress.values():
+                assert progress.match_index < progress.next_index <= log.last_index + 1
+                is_held = progress.next_index >= log.first_index
+                assert is_held or progress.state is ProgressState.SNAPSHOT

@@ -1,0 +1,107 @@
+"""Entries of the log, and the hard state.
+
+Indexes count from 1. Index 0 with term 0 stands for the place before the first entry. Entries have
+the same bytes on disk and on the wire.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+from raft.core.membership import MemberId
+
+DATA_BYTES_MAX: Final = 79 << 20  # of an entry; a message between nodes must be able to hold it
+
+
+class EntryKind(IntEnum):
+    """The meaning of an entry's ``data``. The number is the byte on disk and on the wire."""
+
+    COMMAND = 0  # bytes for the state machine
+    NOOP = 1  # the first entry of each term (thesis 6.4, step 1)
+    MEMBERSHIP = 2  # Membership.encode()
+    MARK = 3  # whose the commands are that follow (``raft/requests/forwarding.py``)
+    PART = 4  # of a long command (``raft/core/chunks.py``)
+    PROTOCOL = 5  # in decimal digits: all members speak it (``raft/apply/file_state.py``)
+
+
+class Part(bytes):
+    """The data of an entry of that kind. It is proposed among commands, so its type tells it from them."""
+
+    kind = EntryKind.PART
+
+
+class AgreedProtocol(bytes):
+    """The same for the kind PROTOCOL."""
+
+    kind = EntryKind.PROTOCOL
+
+
+def kind_of(data: bytes, usual: EntryKind = EntryKind.COMMAND) -> EntryKind:
+    """The kind of the entry for this data."""
+    return getattr(data, "kind", usual)
+
+
+class UnknownKindError(ValueError):
+    """An entry is of a kind that only a later version knows."""
+
+
+class Entry(NamedTuple):
+    """One entry of the replicated log. A tuple, because there are hundreds of thousands of them."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    term: int
+    kind: EntryKind
+    data: bytes
+
+
+class HardState(NamedTuple):
+    """The term and the vote: on disk before a message of ``term`` leaves (paper figure 2)."""
+
+    term: int
+    voted_for: MemberId | None
+
+
+_ENTRY_HEADER = struct.Struct(">QQBI")  # index, term, kind, length of data
+
+_KINDS = tuple(EntryKind)  # by number: EntryKind(number) would take three times as long
+
+
+def encode_entries(entries: Sequence[Entry]) -> bytes:
+    """Entries one after another, each a header of 21 bytes and its data."""
+    if len(entries) == 1:  # as mostly
+        index, term, kind, data = entries[0]
+        return _ENTRY_HEADER.pack(index, term, kind, len(data)) + data
+    pack = _ENTRY_HEADER.pack
+    parts: list[bytes] = []
+    for index, term, kind, data in entries:
+        parts.append(pack(index, term, kind, len(data)))
+        parts.append(data)
+    return b"".join(parts)
+
+
+def decode_entries(buffer: bytes, offset: int = 0) -> list[Entry]:
+    """The inverse of ``encode_entries``, from ``offset`` to the end.
+
+    Raises ValueError for bytes that are not whole entries.
+    """
+    entries: list[Entry] = []
+    end = len(buffer)
+    unpack = _ENTRY_HEADER.unpack_from
+    while offset < end:
+        if end - offset < _ENTRY_HEADER.size:
+            raise ValueError("an entry's header is cut short")
+        index, term, kind, length = unpack(buffer, offset)
+        offset += _ENTRY_HEADER.size
+        if end - offset < length:
+            raise ValueError(f"entry {index} is cut short")
+        if kind >= len(_KINDS):
+            raise UnknownKindError(f"entry {index} is of the unknown kind {kind}")
+        entries.append(Entry(index, term, _KINDS[kind], bytes(buffer[offset : offset + length])))
+        offset += length
+    return entries
+
+
+ENTRY_OVERHEAD_BYTES = _ENTRY_HEADER.size

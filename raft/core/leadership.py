@@ -1,0 +1,615 @@
+"""One leadership: all that a server knows only while it leads (paper 5.3).
+
+The core makes a new ``Leadership`` when it wins an election, and drops it when it steps down. So
+nothing of one leadership can show in the next.
+
+For each follower the leader keeps a ``Progress``: up to where the two logs are known to be equal
+(matchIndex in the paper), and which entry to send next (nextIndex). A follower is in one of three
+states:
+
+    PROBE       The leader does not know yet where the logs agree. It sends one append and waits
+                for the answer. Each refusal says how far to go back.
+    REPLICATE   The logs agree. Entries are sent as soon as there are any, unless an append with
+                others still waits for its answer.
+    SNAPSHOT    The follower needs entries that the leader's log has dropped. The driver sends it a
+                whole state instead; meanwhile it gets heartbeats only.
+
+A witness has no state to send. It leaves such a follower in PROBE, *stranded*, and asks at each heartbeat
+whether the logs meet by now.
+
+After each change the driver asks what is due, with ``append_for``. All entries that have gathered by
+then leave in one message, and one write to the follower's disk takes them in.
+
+Heartbeats come in *rounds*: a number goes to every follower, and its answer repeats it. If a
+majority has answered round N, this server was still the leader when round N began. Reads rest on
+that (``raft/requests/read_index.py``). Every heartbeat interval all followers take part in a round. A round for
+reads asks no more of them than it needs, because there may be thousands of such rounds a second.
+
+Only the core and its driver use this module. No I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Container, Sequence
+from enum import Enum
+from operator import attrgetter
+
+from raft.core.entries import Entry
+from raft.core.log import RaftLog, entry_bytes
+from raft.core.membership import Member, MemberId, Membership
+from raft.core.messages import AppendEntries, AppendReply, ImpossibleMessageError, Room
+from raft.core.ready import EntriesOnDisk, RaftConfig, SnapshotDue
+
+# Appends with entries that may wait for their answer at one follower. While one waits, entries
+# gather for the next. With sixteen, most messages carried a single entry under load.
+INFLIGHT_MESSAGES_MAX = 1
+
+
+# ---- One follower ------------------------------------------------------------------------------
+
+
+class ProgressState(Enum):
+    """See the top of this module."""
+
+    PROBE = "probe"
+    REPLICATE = "replicate"
+    SNAPSHOT = "snapshot"
+
+
+class Progress:
+    """How far one follower is, in the current leadership.
+
+    Invariants: match_index < next_index. The log holds next_index, or will, or the state is
+    SNAPSHOT.
+    """
+
+    def __init__(self, next_index: int, now_ticks: int) -> None:
+        self.state = ProgressState.PROBE
+        # The follower's disk holds our log up to here. This never goes back.
+        self.match_index = 0
+        # The next entry to send.
+        self.next_index = next_index
+        # PROBE: a message is under way, so wait for its answer or for the next heartbeat.
+        self.probe_sent = False
+        # SNAPSHOT: the driver has not begun to send a state yet.
+        self.snapshot_due = False
+        # This leader is a witness, and its log does not reach back to the follower's.
+        self.is_stranded = False
+        # When this witness last asked it to take over.
+        self.asked_ticks = -math.inf
+        # The highest commit index that the follower was sent.
+        self.sent_commit = 0
+        # The newest round when match_index last grew. A follower that refuses a later append,
+        # although that begins no higher than match_index, has lost what it had: an old copy of its
+        # directory was put back, or its disk lied.
+        self.matched_round = 0
+        self.has_lost = False
+        # The newest round that it is asked to answer, that was sent, and that was answered.
+        self.due_round = 0
+        self.sent_round = 0
+        self.acked_round = 0
+        # The room on its disk, by its last answer.
+        self.room = Room.PLENTY
+        # When it last answered, in ticks of this server.
+        self.heard_ticks = now_ticks
+        # For learners, see raft/core/learners.py: where the present round of catching up ends, when it
+        # began, and since when this follower gets the log.
+        self.catch_up_index = next_index - 1
+        self.catch_up_since_ticks = now_ticks
+        self.followed_since_ticks = now_ticks
+        self._inflight: deque[int] = deque()  # the last index of each append, ascending
+
+    def may_send_entries(self, last_index: int) -> bool:
+        """Whether an append with entries may go out now, if our log ends at ``last_index``."""
+        if self.next_index > last_index:
+            return False
+        if self.state is ProgressState.REPLICATE:
+            return len(self._inflight) < INFLIGHT_MESSAGES_MAX
+        return self.state is ProgressState.PROBE and not self.probe_sent
+
+    def may_send_news(self, commit_index: int) -> bool:
+        """Whether a message without entries is worthwhile: for a new round, or a new commit index.
+
+        A commit index is news only as far as the follower has the entries.
+        """
+        if self.sent_round < self.due_round:
+            return True
+        known = self.next_index - 1
+        return self.state is ProgressState.REPLICATE and min(commit_index, known) > self.sent_commit
+
+    def sent(self, prev_index: int, last_index: int, commit_index: int) -> None:
+        """An append with the entries ``prev_index + 1 .. last_index`` is on its way."""
+        self.sent_commit = max(self.sent_commit, min(commit_index, last_index))
+        if self.state is ProgressState.PROBE:
+            self.probe_sent = True
+        elif last_index > prev_index:
+            self.next_index = last_index + 1
+            self._inflight.append(last_index)
+
+    def matched(self, index: int, present_round: int) -> bool:
+        """The follower holds everything up to ``index``; True if that is news.
+
+        Answers may arrive out of order, so an older one must not take match_index back.
+        """
+        while self._inflight and self._inflight[0] <= index:
+            self._inflight.popleft()
+        advanced = index > self.match_index
+        if advanced:
+            self.matched_round = present_round
+        self.match_index = max(self.match_index, index)
+        self.next_index = max(self.next_index, index + 1)
+        if self.state is ProgressState.PROBE and index + 1 >= self.next_index:
+            self.state = ProgressState.REPLICATE
+            self.probe_sent = self.is_stranded = False
+        return advanced
+
+    def probe_from(self, next_index: int) -> None:
+        """Forget what is in flight, and search from ``next_index``, but never below match_index."""
+        self.state = ProgressState.PROBE
+        self.next_index = max(next_index, self.match_index + 1)
+        self.probe_sent = False
+        self.snapshot_due = False
+        self.sent_commit = min(self.sent_commit, self.match_index)
+        self._inflight.clear()
+
+    @property
+    def is_receiving_snapshot(self) -> bool:
+        """Whether the driver is sending a state to it."""
+        return self.state is ProgressState.SNAPSHOT and not self.snapshot_due
+
+    def need_snapshot(self) -> None:
+        """Our log no longer holds ``next_index``."""
+        self.probe_from(self.next_index)
+        self.state = ProgressState.SNAPSHOT
+        self.snapshot_due = True
+
+
+# ---- The leadership ----------------------------------------------------------------------------
+
+
+class Leadership:
+    """The leader's part in one term. A server that does not lead has an empty one, of term 0.
+
+    Its followers are the other members, and for a while servers that are not (yet, or any more) members.
+    """
+
+    def __init__(
+        self,
+        member_id: MemberId,
+        config: RaftConfig,
+        log: RaftLog,
+        notices: list[str],
+        term: int = 0,
+        *,
+        is_witness: bool = False,
+    ) -> None:
+        """``notices`` collects what an operator should know."""
+        self._member_id = member_id  # of this server
+        self._is_witness = is_witness  # this server
+        self.config = config
+        self.log = log
+        self.notices = notices
+        self.term = term
+        self.first_index = log.last_index + 1  # of the first entry of this term
+        self.membership = Membership()
+        self.progress: dict[MemberId, Progress] = {}
+        self._voters: list[Progress] = []  # of the other voters
+        self._has_vote = False  # this leader
+        self.now_ticks = 0  # since this leadership began
+        self.round = 0  # the newest that has begun
+        # When the last round for all began, and the newest round at the last tick.
+        self._round_began_ticks = 0
+        self._round_at_tick = 0
+        # The newest round that has begun for reads, and the newest that a read waits for.
+        self._read_round = self._wanted_round = 0
+        # Followers that are no members: until when they get the log, and their match_index when
+        # that was decided.
+        self._outsiders: dict[MemberId, tuple[int, int]] = {}
+        self._uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) by proposal
+        self._uncommitted_bytes = 0
+        self.heir: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
+        self.heir_since_ticks = 0
+        self._next_successor_ticks = 0  # when this witness may ask another server to take over
+        # The commit index of one or two election timeouts ago, and the one that takes its place next.
+        self._earlier_commits = log.commit_index, log.commit_index
+
+    # ---- What waits for a majority ----
+
+    def appended(self, entries: Sequence[Entry]) -> None:
+        """This leader has added these to its log."""
+        size_bytes = sum(map(entry_bytes, entries))
+        self._uncommitted.append((entries[-1].index, size_bytes))
+        self._uncommitted_bytes += size_bytes
+
+    def committed(self, index: int) -> None:
+        """The entries up to here wait no longer."""
+        while self._uncommitted and self._uncommitted[0][0] <= index:
+            self._uncommitted_bytes -= self._uncommitted.popleft()[1]
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so much waits for a majority that this leader takes no more."""
+        return self._uncommitted_bytes >= self.config.uncommitted_bytes_max
+
+    # ---- Who is a follower ----
+
+    def follow(self, membership: Membership) -> None:
+        """These are the members from now on."""
+        self.membership = membership
+        for member in membership.members:
+            self._outsiders.pop(member.member_id, None)
+            if member.member_id != self._member_id:
+                self._add(member.member_id)
+        self._has_vote = membership.is_voter(self._member_id)
+        self._voters = [self.progress[v] for v in membership.voters if v != self._member_id]
+        for member_id in self.progress:
+            if membership.get(member_id) is None and member_id not in self._outsiders:
+                self._tell_longer(member_id)
+        self._start_read_round()  # the servers that have not answered may no longer be needed
+
+    def _add(self, member_id: MemberId) -> None:
+        if member_id not in self.progress:
+            self.progress[member_id] = Progress(self.log.last_index + 1, self.now_ticks)
+            self.progress[member_id].due_round = self.round
+
+    def tell_outsider(self, member_id: MemberId) -> None:
+        """Send the log for a while to this server, if it is no member.
+
+        It speaks to us, so it was a member and does not know that it was removed, or it will be a
+        member soon. Only the log can tell it: without the entry that removed it, it would ask for
+        votes for ever.
+        """
+        if self.term and self.membership.get(member_id) is None:
+            self._add(member_id)
+            self._tell_longer(member_id)
+
+    def _tell_longer(self, member_id: MemberId) -> None:
+        until_ticks = self.now_ticks + 2 * self.config.election_ticks_max
+        self._outsiders[member_id] = (until_ticks, self.progress[member_id].match_index)
+
+    def forget_outsiders(self, membership_index: int) -> None:
+        """Stop sending to outsiders that had the time to get the entry at ``membership_index``."""
+        for member_id, (until_ticks, match_before) in list(self._outsiders.items()):
+            progress = self.progress[member_id]
+            if self.now_ticks < until_ticks or progress.is_receiving_snapshot:
+                continue
+            if match_before < progress.match_index < membership_index:
+                self._tell_longer(member_id)  # it is far behind, but gets closer
+            else:
+                del self._outsiders[member_id], self.progress[member_id]
+
+    # ---- Messages to a follower ----
+
+    def start_round(self) -> None:
+        """Begin the next round of heartbeats, for all followers."""
+        self.round += 1
+        self._round_began_ticks = self.now_ticks
+        self._ask_all()
+
+    def round_for_read(self) -> int:
+        """The round that a read which arrives now has to wait for. It begins now, or soon."""
+        # The round has to begin after the read arrived. An answer to an earlier heartbeat would
+        # prove that this server led then, and a newer leader may have answered writes since.
+        self._wanted_round = self.round + 1
+        self._start_read_round()
+        return self._wanted_round
+
+    def _start_read_round(self) -> None:
+        """Begin a round if reads wait for one, and a majority has answered their last.
+
+        It is only for as many voters as a majority needs: those that answered last.
+        """
+        if self._wanted_round <= self.round or self.confirmed_round < self._read_round:
+            return
+        self._read_round = self.round = self.round + 1
+        voters = sorted(self._voters, key=attrgetter("acked_round"), reverse=True)
+        for progress in voters[: self.membership.quorum - self._has_vote]:
+            progress.due_round = self.round
+
+    def _ask_all(self) -> None:
+        for progress in self.progress.values():
+            progress.due_round = self.round
+
+    def tick(self) -> None:
+        """One tick has passed: see whether a round for all is due."""
+        self.now_ticks += 1
+        if not self.now_ticks % self.config.election_ticks_min:
+            self._earlier_commits = self._earlier_commits[1], self.log.commit_index
+        if self.now_ticks - self.heir_since_ticks >= self.config.election_ticks_min:
+            self.heir = None  # it does not take over: go on (thesis 3.10)
+        if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
+            self.start_round()
+        elif self.confirmed_round < self._round_at_tick:
+            self._ask_all()  # the ones that a read round has asked do not answer
+        self._round_at_tick = self.round
+
+    def append_for(
+        self, member_id: MemberId, *, tells_commit: bool = True
+    ) -> AppendEntries | EntriesOnDisk | SnapshotDue | None:
+        """The next message for this follower, with all that has gathered for it.
+
+        Or what the driver has to do first; None: there is nothing to send.
+
+        ``tells_commit``: a new commit index is worth a message of its own. While writes flow, the next
+        entries take it along anyway.
+        """
+        progress = self.progress.get(member_id)
+        if progress is None:
+            return None
+        if progress.may_send_entries(self.log.last_index):
+            entries = self.log.entries(progress.next_index, self.config.append_bytes_max)
+            if entries is None:
+                return EntriesOnDisk(progress.next_index, self.log.stable_index)
+            return self._append(member_id, progress, entries)
+        if progress.may_send_news(self.log.commit_index if tells_commit else 0):
+            return self._append(member_id, progress, ())
+        if progress.snapshot_due:
+            return SnapshotDue(progress.next_index)
+        return None
+
+    def append_with(self, member_id: MemberId, entries: Sequence[Entry]) -> AppendEntries | None:
+        """Like ``append_for``, with entries that the driver has read from disk.
+
+        None if the follower needs others by now: the term is new, or it has answered meanwhile.
+        """
+        progress = self.progress.get(member_id)
+        if progress is None or not entries or entries[0].index != progress.next_index:
+            return None
+        last = entries[-1]
+        may_send = progress.may_send_entries(self.log.last_index)
+        if not may_send or not self.log.matches(last.index, last.term):
+            return None
+        return self._append(member_id, progress, tuple(entries))
+
+    def _append(
+        self, member_id: MemberId, progress: Progress, entries: tuple[Entry, ...]
+    ) -> AppendEntries:
+        # Entries get an answer anyway, so the round goes along with them.
+        is_due = progress.sent_round < (self.round if entries else progress.due_round)
+        heartbeat = self.round if is_due else 0
+        progress.sent_round = max(progress.sent_round, heartbeat)
+        if progress.state is ProgressState.SNAPSHOT:
+            # A sign of life, no more: we don't know where the logs agree.
+            return AppendEntries(self._member_id, member_id, self.term, 0, 0, (), 0, heartbeat)
+        prev_index = progress.next_index - 1
+        commit_index = self.log.commit_index
+        progress.sent(prev_index, prev_index + len(entries), commit_index)
+        return AppendEntries(
+            sender=self._member_id,
+            to=member_id,
+            term=self.term,
+            prev_index=prev_index,
+            prev_term=self.log.term_at(prev_index),
+            entries=entries,
+            commit_index=commit_index,
+            round=heartbeat,
+        )
+
+    def link_up(self, member_id: MemberId) -> None:
+        """There is a new connection to this follower: what was in flight on the old one is lost."""
+        self.tell_outsider(member_id)
+        progress = self.progress.get(member_id)
+        if progress is None:
+            return
+        progress.sent_round = 0  # the message of the present round may be lost too: repeat it
+        progress.due_round = self.round
+        if progress.state is not ProgressState.SNAPSHOT:  # the driver repeats or ends a snapshot
+            next_index = progress.match_index + 1 if progress.match_index else progress.next_index
+            self._probe_from(progress, next_index)
+
+    def _probe_from(self, progress: Progress, next_index: int) -> None:
+        progress.probe_from(next_index)
+        if progress.next_index < self.log.first_index:
+            self._fall_short(progress)
+
+    def _fall_short(self, progress: Progress) -> None:
+        """The log no longer holds what this follower needs next."""
+        if self._is_witness:
+            # It may yet install a state that the last leader has sent.
+            progress.probe_from(self.log.first_index)
+            progress.probe_sent = progress.is_stranded = True
+        else:
+            progress.need_snapshot()
+
+    # ---- Snapshots (paper section 7) ----
+
+    def compacted(self) -> None:
+        """The log begins later now. A follower that needs what was dropped gets a snapshot."""
+        first_index = self.log.first_index
+        for progress in self.progress.values():
+            if progress.next_index < first_index and progress.state is not ProgressState.SNAPSHOT:
+                self._fall_short(progress)
+
+    def snapshot_started(self, member_id: MemberId) -> None:
+        """A state is on its way to this follower. Meanwhile ``append_for`` gives heartbeats."""
+        self.progress[member_id].snapshot_due = False
+
+    def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
+        """This follower has installed the state at ``index``; None: the transfer has failed.
+
+        After a failure the leader probes the follower anew, which can take a heartbeat.
+        """
+        progress = self.progress.get(member_id)
+        if progress is None:
+            return
+        if index is not None:
+            assert index <= self.log.commit_index
+            progress.matched(index, self.round)
+        if progress.state is ProgressState.SNAPSHOT:
+            last = self.log.last_index if index is None else progress.match_index
+            self._probe_from(progress, last + 1)
+        self.tell_outsider(member_id)
+
+    # ---- Answers of a follower ----
+
+    def hear(self, member_id: MemberId) -> None:
+        """This follower has given a sign of life."""
+        if progress := self.progress.get(member_id):
+            progress.heard_ticks = self.now_ticks
+
+    def on_reply(self, reply: AppendReply) -> bool:
+        """Take in the answer to an append; True if the follower is known to hold more than before.
+
+        Raises ImpossibleMessageError.
+        """
+        progress = self.progress.get(reply.sender)
+        if progress is None:
+            return False
+        if reply.match_index > self.log.last_index or reply.round > self.round:
+            raise ImpossibleMessageError("an answer to what was not sent")
+        progress.heard_ticks = self.now_ticks
+        progress.room = reply.room
+        progress.acked_round = max(progress.acked_round, reply.round)
+        self._start_read_round()
+        if reply.success:
+            return progress.matched(reply.match_index, self.round)
+        if reply.prev_index <= progress.match_index:
+            # The logs are known to agree there. Most often this refusal is older than that
+            # knowledge.
+            if reply.round > progress.matched_round:
+                self._note_loss(reply.sender, progress)
+        elif progress.state is ProgressState.REPLICATE or (
+            progress.state is ProgressState.PROBE and reply.prev_index == progress.next_index - 1
+        ):
+            # Go back to the last place where the logs can agree, by the follower's hint.
+            agreed = self.log.last_index_up_to_term(reply.hint_index, reply.hint_term)
+            self._probe_from(progress, agreed + 1)
+        return False
+
+    def _note_loss(self, member_id: MemberId, progress: Progress) -> None:
+        """This follower lacks what it acknowledged, and must not be counted on again.
+
+        A server that forgets may vote for a leader that lacks committed entries. So this one gets
+        no more entries in this leadership: its match_index stays, and every append is refused.
+        """
+        if not progress.has_lost and (member := self.membership.get(member_id)) is not None:
+            progress.has_lost = True
+            self.notices.append(_loss(member))
+
+    @property
+    def majority_index(self) -> int:
+        """The highest index up to which the disks of a majority hold this leader's log.
+
+        Source: paper figure 2, "a majority of matchIndex[i] >= N".
+        """
+        return self._majority([each.match_index for each in self._voters], self.log.stable_index)
+
+    @property
+    def confirmed_round(self) -> int:
+        """The newest round that a majority has answered."""
+        return self._majority([each.acked_round for each in self._voters], self.round)
+
+    def _majority(self, reached: list[int], own: int) -> int:
+        """The highest value that a majority of the voters has reached; 0 if there is none."""
+        if self._has_vote:
+            reached.append(own)
+        reached.sort()
+        return reached[-self.membership.quorum] if reached else 0
+
+    # ---- What the answers say together ----
+
+    @property
+    def answering(self) -> list[MemberId]:
+        """This leader, and the followers that it has heard within the minimum election timeout."""
+        oldest = self.now_ticks - self.config.election_ticks_min
+        heard = [m for m, progress in self.progress.items() if progress.heard_ticks > oldest]
+        return [self._member_id, *heard]
+
+    @property
+    def failures_tolerated(self) -> int:
+        """How many of the voters that answer may fail, with a majority left."""
+        serving = [
+            member_id
+            for member_id in self.answering
+            if self.membership.is_voter(member_id)
+            and (member_id == self._member_id or not self.progress[member_id].has_lost)
+        ]
+        tolerated = len(serving) - self.membership.quorum
+        if self.membership.witness_id is not None:
+            # One has to be left that has all, or gets it from the witness's log. Nobody here knows how far
+            # that reaches back.
+            whole = [each for each in self._full_voters if self._keeps_up(each)]
+            tolerated = min(tolerated, len(whole))
+        return max(0, tolerated)
+
+    def _keeps_up(self, member_id: MemberId) -> bool:
+        progress = self.progress[member_id]
+        is_sent_log = progress.state is not ProgressState.SNAPSHOT
+        return is_sent_log and progress.match_index >= self._earlier_commits[0]
+
+    @property
+    def _full_voters(self) -> list[MemberId]:
+        """The other voters that answer, and have a state."""
+        voters = self.membership.full.voters
+        return [each for each in self.answering if each != self._member_id and each in voters]
+
+    def keeps_state(self, changed: Membership) -> bool:
+        """Whether one of its full voters has all that is committed. A witness has that only for a while."""
+        return any(
+            each == self._member_id or self.progress[each].match_index >= self.log.commit_index
+            for each in changed.full.voters
+        )
+
+    def successor(self) -> MemberId | None:
+        """For a witness: the voter to ask now to take over, if one has the whole log.
+
+        The log need not be committed: that may take a voter that needs a state. If nothing comes of it,
+        the voters are asked in turn, as one may be unfit to lead.
+        """
+        last_index, progress = self.log.last_index, self.progress
+        able = [each for each in self._full_voters if progress[each].match_index == last_index]
+        if not able or self.now_ticks < self._next_successor_ticks:
+            return None
+        chosen = min(able, key=lambda each: progress[each].asked_ticks)
+        progress[chosen].asked_ticks = self.now_ticks
+        self._next_successor_ticks = self.now_ticks + self.config.vote_ticks
+        return chosen
+
+    def able_heir(self, target: MemberId | None, unfit: Container[MemberId]) -> MemberId | None:
+        """The voter to take over the leadership: ``target``, or (None) the most up-to-date one.
+
+        None if it can't take over. Servers that are ``unfit`` would not stand for election.
+        """
+        able = [member_id for member_id in self._full_voters if member_id not in unfit]
+        if target is not None:
+            return target if target in able else None
+        return max(able, key=lambda member_id: self.progress[member_id].match_index, default=None)
+
+    def room(self, own: Room) -> Room:
+        """The room that writes may count on: this leader's ``own``, and that of a majority."""
+        return max(own, self._majority_room(own))
+
+    def _majority_room(self, own: Room) -> Room:
+        left = {member: Room.NONE - progress.room for member, progress in self.progress.items()}
+        left[self._member_id] = Room.NONE - own
+        return Room(Room.NONE - self.membership.majority_index(left))
+
+    def heir_with_room(self, own: Room) -> MemberId | None:
+        """The most up-to-date voter under which more could be written than under this leader.
+
+        None if there is none; also if a majority's disks are as full as the leader's ``own``.
+        """
+        if not self.term or own is Room.PLENTY or self._majority_room(own) >= own:
+            return None
+        voters = [(self.progress[each].match_index, each) for each in self._full_voters]
+        # A follower that has acknowledged nothing yet has not said either what its disk has left.
+        heirs = [(m, i) for m, i in voters if m and self.progress[i].room < own]
+        return max(heirs)[1] if heirs else None
+
+    @property
+    def troubles(self) -> list[str]:
+        """Advice for an operator about members that have lost entries which they acknowledged."""
+        return [
+            _loss(member)
+            for member in self.membership.members
+            if (progress := self.progress.get(member.member_id)) is not None and progress.has_lost
+        ]
+
+
+def _loss(member: Member) -> str:
+    return (
+        f"{member.node_id} has lost entries that it had acknowledged, so it gets no more data: "
+        "rebuild it with an empty data directory"
+    )

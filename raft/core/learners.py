@@ -1,0 +1,65 @@
+"""How a new member gets its vote (thesis 4.2.1).
+
+A server that joins has an empty log. If it voted at once, the majority could need it before it has
+caught up, and nothing could be committed for as long as that takes. So it starts as a *learner*: it
+gets the log, and has no vote. Catching up goes in rounds. A round ends when the learner has all
+entries that the log held when the round began; meanwhile the log grows, and the next round begins
+with what was added. A round that takes less than an election timeout shows that the learner is
+close enough, and it becomes a voter.
+
+Nobody has to wait for a learner in vain. One that does not answer for too long, or that never
+catches up, is dropped from the membership.
+
+The leader asks ``due_change`` at every tick at which the membership may change. No I/O.
+"""
+
+from __future__ import annotations
+
+from raft.core.leadership import Leadership, Progress
+from raft.core.membership import Member, Membership
+
+
+def due_change(leadership: Leadership) -> Membership | None:
+    """The membership in which one learner has its vote, or is dropped; None if nothing is due."""
+    membership = leadership.membership
+    for member in membership.members:
+        progress = leadership.progress.get(member.member_id)
+        if progress is None or member.voter or member.stays_learner:
+            continue
+        if _has_caught_up(leadership, progress):
+            return membership.with_member(member._replace(voter=True))
+        if why := _hopeless(leadership, member, progress):
+            leadership.notices.append(f"learner {member.node_id} is dropped: {why}")
+            return membership.without_member(member.member_id)
+    return None
+
+
+def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
+    """Whether its round took less than a timeout. If it took longer, the next round begins."""
+    if progress.match_index < progress.catch_up_index or not progress.match_index:
+        return False
+    # It must also have answered just now: a dead voter would only make majorities harder to get.
+    oldest = min(progress.catch_up_since_ticks, progress.heard_ticks)
+    if oldest > leadership.now_ticks - leadership.config.election_ticks_min:
+        return True
+    progress.catch_up_index = leadership.log.last_index
+    progress.catch_up_since_ticks = leadership.now_ticks
+    return False
+
+
+def _hopeless(leadership: Leadership, member: Member, progress: Progress) -> str:
+    """Why nobody should wait for this learner any longer; "" if it still has time."""
+    now_ticks, config = leadership.now_ticks, leadership.config
+    if progress.heard_ticks <= now_ticks - config.learner_ticks_max:
+        # Most often its address was mistyped. It does no harm, but nobody else can have its name.
+        return (
+            f"it could not be reached for too long. If {member.host} with peer port "
+            f"{member.peer_port} is not its address, add it again"
+        )
+    is_late = progress.followed_since_ticks <= now_ticks - config.catch_up_ticks_max
+    if is_late and not progress.is_receiving_snapshot:
+        return (
+            "it can't catch up. See its log, and add it again when there is less load, or as a "
+            "permanent learner"
+        )
+    return ""

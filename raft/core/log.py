@@ -1,0 +1,223 @@
+"""The log in memory: newest entries, all terms.
+
+    first_index ..... commit_index ..... stable_index ..... last_index
+                      committed: never    on this server's    appended,
+                      replaced            disk                and on its way there
+
+(The commit index may also be ahead of the stable one: a majority of the other servers is enough.)
+
+Rule 1: ``append`` only adds behind the last entry. Only ``truncate_from`` takes entries away, and
+never a committed one.
+Rule 2: an entry leaves memory only when it is durable, and mostly when it is applied too. The driver
+reads older ones from disk; ``entries`` returns None for them, so that the core never touches a file.
+Rule 3: ``term_at`` knows the term of every entry in the log, in memory or not. Equal terms come in
+runs, so even a year of elections is a short list.
+Rule 4: entries that a durable state covers may be dropped at the front (``compact``). The index
+before the first entry is called the *base*; its term stays known (paper section 7).
+
+No I/O. On disk the same log is ``raft/storage/wal.py``.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+
+from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry
+
+# How far a healthy follower or a restarted applier may lag before the driver has to read the disk.
+WINDOW_BYTES_MAX = 16 * 1024 * 1024
+# Of what is not applied yet, this many times as much stays: as much as may wait for a majority. More
+# gathers only where applying takes very long, or has ended. Then memory would run out.
+UNAPPLIED_FACTOR = 8
+
+
+def entry_bytes(entry: Entry) -> int:
+    """The size of ``entry`` on the wire and on disk."""
+    return len(entry.data) + ENTRY_OVERHEAD_BYTES
+
+
+class RaftLog:
+    """Entries ``first_index..last_index``, the newest of them in memory."""
+
+    def __init__(
+        self,
+        last_index: int = 0,
+        term_runs: Sequence[tuple[int, int]] = (),
+        tail: Sequence[Entry] = (),
+        *,
+        first_index: int = 1,
+        base_term: int = 0,
+        window_bytes_max: int = WINDOW_BYTES_MAX,
+    ) -> None:
+        assert first_index <= last_index + 1
+        assert not tail or tail[-1].index == last_index
+        self.first_index = first_index  # last_index + 1 if the log is empty
+        self.last_index = last_index
+        # Known to be committed up to here (paper figure 2, commitIndex). It only grows.
+        self.commit_index = first_index - 1
+        # Durable on this server's disk up to here; never above last_index.
+        self.stable_index = last_index
+        # Handed out in a Ready, so on its way to the disk. stable_index <= this <= last_index.
+        self._handed_index = last_index
+        # (first index, term) of each run of equal terms, by ascending index. The first run begins
+        # with the base.
+        self._run_starts = [first_index - 1, *(start for start, _ in term_runs)]
+        self._run_terms = [base_term, *(term for _, term in term_runs)]
+        # Entries _window_first..last_index.
+        self._window = list(tail)
+        self._window_first = last_index - len(tail) + 1
+        self._window_bytes = sum(map(entry_bytes, tail))
+        self._window_bytes_max = window_bytes_max
+        self._applied_index = 0  # as ``trim`` was told
+
+    @property
+    def last_term(self) -> int:
+        """The term of the last entry, or of the base if there is none."""
+        return self._run_terms[-1]
+
+    def term_at(self, index: int) -> int:
+        """The term of the entry at ``index``, or of the base. IndexError anywhere else."""
+        if not self.first_index - 1 <= index <= self.last_index:
+            held = f"{self.first_index} to {self.last_index}"
+            raise IndexError(f"no entry {index}: the log holds {held}")
+        if index >= self._run_starts[-1]:
+            return self._run_terms[-1]
+        return self._run_terms[bisect_right(self._run_starts, index) - 1]
+
+    def matches(self, index: int, term: int) -> bool:
+        """Whether this log agrees with one that has ``term`` at ``index``.
+
+        Before the base it always does: what was there is committed, so every leader has the same.
+        """
+        if index > self.last_index:
+            return False
+        return index < self.first_index - 1 or self.term_at(index) == term
+
+    def is_up_to_date(self, last_index: int, last_term: int) -> bool:
+        """Whether a log that ends there is at least as up to date as ours. Source: paper 5.4.1."""
+        return (last_term, last_index) >= (self.last_term, self.last_index)
+
+    def last_index_up_to_term(self, index: int, term: int) -> int:
+        """The highest index <= ``index`` whose entry's term is <= ``term``.
+
+        Leader and follower use it to find where their logs agree: each step skips a whole term
+        instead of a single entry (paper 5.3). A result before the base is a guess, because the
+        terms there are not known any more.
+        """
+        index = min(index, self.last_index)
+        while index >= self.first_index - 1 and self.term_at(index) > term:
+            run = bisect_right(self._run_starts, index) - 1
+            index = self._run_starts[run] - 1
+        return index
+
+    def append(self, entries: Sequence[Entry]) -> None:
+        """Add entries right behind the last one."""
+        for entry in entries:
+            assert entry.index == self.last_index + 1
+            if entry.term != self.last_term:
+                assert entry.term > self.last_term
+                self._run_starts.append(entry.index)
+                self._run_terms.append(entry.term)
+            self.last_index = entry.index
+            self._window_bytes += entry_bytes(entry)
+        self._window.extend(entries)
+
+    def commit_to(self, index: int) -> None:
+        """The entries up to ``index`` are committed."""
+        assert self.commit_index <= index <= self.last_index
+        self.commit_index = index
+
+    def truncate_from(self, index: int) -> None:
+        """Drop the entries from ``index`` on, because they conflict with the leader's."""
+        assert index > self.commit_index, "a committed entry must never be replaced"
+        assert index <= self.last_index
+        self.last_index = index - 1
+        self.stable_index = min(self.stable_index, self.last_index)
+        self._handed_index = min(self._handed_index, self.last_index)
+        while self._run_starts[-1] >= index:
+            self._run_starts.pop()
+            self._run_terms.pop()
+        if index < self._window_first:
+            self._window_first = index
+        del self._window[index - self._window_first :]
+        self._window_bytes = sum(map(entry_bytes, self._window))
+
+    def compact(self, first_index: int) -> None:
+        """Forget the entries before ``first_index``, which a durable state covers."""
+        if first_index <= self.first_index:
+            return
+        base = first_index - 1
+        assert base <= self.stable_index
+        assert base <= self.commit_index
+        run = bisect_right(self._run_starts, base) - 1
+        del self._run_starts[:run], self._run_terms[:run]
+        self._run_starts[0] = base
+        self.first_index = first_index
+        if first_index > self._window_first:
+            self._shorten_window(first_index - self._window_first)
+
+    def reset(self, index: int, term: int) -> None:
+        """Empty the log. It goes on after ``index``, which a durable state covers."""
+        self.first_index = self._window_first = index + 1
+        self.last_index = self.commit_index = self.stable_index = self._handed_index = index
+        self._run_starts, self._run_terms = [index], [term]
+        self._window, self._window_bytes = [], 0
+
+    def entries(self, first: int, bytes_max: int) -> tuple[Entry, ...] | None:
+        """Entries from ``first``: at least one, more up to ``bytes_max``. None: not in memory."""
+        if first < self._window_first:
+            return None
+        start = first - self._window_first
+        if self._window_bytes <= bytes_max:  # the usual case, without adding up
+            return tuple(self._window[start:])
+        total = 0
+        for position in range(start, len(self._window)):
+            total += entry_bytes(self._window[position])
+            if total > bytes_max and position > start:
+                return tuple(self._window[start:position])
+        return tuple(self._window[start:])
+
+    # ---- To the disk ----
+
+    @property
+    def has_unwritten(self) -> bool:
+        """Whether there are entries that no Ready has carried yet."""
+        return self._handed_index < self.last_index
+
+    def take_unwritten(self) -> tuple[Entry, ...]:
+        """The entries to write next. Each is handed out once."""
+        entries = tuple(self._window[self._handed_index + 1 - self._window_first :])
+        self._handed_index = self.last_index
+        return entries
+
+    def written(self, last: Entry) -> None:
+        """Everything up to ``last`` is on disk, unless it was truncated meanwhile."""
+        if self.matches(last.index, last.term):
+            self.stable_index = max(self.stable_index, last.index)
+            if self._window_bytes > UNAPPLIED_FACTOR * self._window_bytes_max:
+                self.trim(self._applied_index)
+
+    def trim(self, applied_index: int) -> None:
+        """Let go of durable, applied entries once the window is over its budget.
+
+        If it is far over that, also of those that are not applied. It trims to half the budget, so that
+        the cost of moving the list is paid rarely.
+        """
+        self._applied_index = applied_index
+        if self._window_bytes <= self._window_bytes_max:
+            return
+        last = self.stable_index
+        if self._window_bytes <= UNAPPLIED_FACTOR * self._window_bytes_max:
+            last = min(applied_index, last)
+        droppable = last - self._window_first + 1
+        drop, left_bytes = 0, self._window_bytes
+        while drop < droppable and left_bytes > self._window_bytes_max // 2:
+            left_bytes -= entry_bytes(self._window[drop])
+            drop += 1
+        self._shorten_window(drop)
+
+    def _shorten_window(self, count: int) -> None:
+        self._window_bytes -= sum(map(entry_bytes, self._window[:count]))
+        del self._window[:count]
+        self._window_first += count

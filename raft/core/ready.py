@@ -1,0 +1,86 @@
+"""The core's settings, and what it hands to its driver."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from raft.core.entries import Entry, HardState
+from raft.core.messages import Message
+
+
+@dataclass(frozen=True, slots=True)
+class RaftConfig:
+    """Times in ticks, sizes in bytes."""
+
+    heartbeat_ticks: int
+    # Each election timeout is drawn anew between these two (paper 5.2).
+    election_ticks_min: int
+    election_ticks_max: int
+    # raft/core/election_timer.py explains these. If the leader's process is known to be dead, the others
+    # stand for election one after the other, this far apart.
+    dead_leader_ticks: int = 10
+    # A server that has just started asks all voters after pauses between this and twice this.
+    ask_all_ticks: int = 10
+    # In both cases a server that has voted waits this long for the outcome.
+    vote_ticks: int = 50
+    # Entries in one message, unless a single one is larger.
+    append_bytes_max: int = 1024 * 1024
+    # A longer command goes into the log in parts of the second size (raft/requests/chunked_writes.py). On a link
+    # of 10 Mbit/s, others wait 0.2 s for a part.
+    long_bytes: int = 1024 * 1024
+    part_bytes: int = 256 * 1024
+    # The leader drops the parts of a write that has not moved for this long.
+    stalled_ticks_max: int = 3000
+    # While this much waits for a majority, new proposals are refused. So memory stays bounded.
+    uncommitted_bytes_max: int = 128 * 1024 * 1024
+    # A learner is dropped if it does not answer for the first time, or catch up within the second,
+    # unless it is meant to stay a learner.
+    learner_ticks_max: int = 6000
+    catch_up_ticks_max: int = 60_000
+
+    def __post_init__(self) -> None:
+        if not 0 < self.heartbeat_ticks < self.election_ticks_min <= self.election_ticks_max:
+            raise ValueError("needs 0 < heartbeat < election min <= election max, in ticks")
+
+
+class Role(StrEnum):
+    """The part that a server has in its current term."""
+
+    FOLLOWER = "FOLLOWER"
+    PRE_CANDIDATE = "PRE_CANDIDATE"
+    CANDIDATE = "CANDIDATE"
+    LEADER = "LEADER"
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """Make ``hard_state`` and ``entries`` durable, *then* send ``messages``, then call ``advance``.
+
+    If the log already has an entry at an index, the new one replaces it and everything after it.
+    With ``log_base``, an (index, term), the log is emptied first, and goes on after that index. A
+    durable state covers what came before.
+    """
+
+    hard_state: HardState | None
+    entries: tuple[Entry, ...]
+    messages: tuple[Message, ...]
+    log_base: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class EntriesOnDisk:
+    """Instead of an append: read the entries from ``first`` on, then call ``append_with``."""
+
+    first: int
+    last: int
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotDue:
+    """Instead of an append: the log no longer has what this follower needs, so send it a state.
+
+    Call ``snapshot_started`` at once, or this comes again, and ``snapshot_ended`` when it is over.
+    """
+
+    needed_index: int

@@ -1,0 +1,1 @@
+"""The threads around the core: log writes, replication, timers and snapshots."""

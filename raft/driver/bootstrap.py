@@ -1,0 +1,120 @@
+"""The log with which a node begins.
+
+Nothing else uses the data directory yet. Used on the thread that starts the node.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Sequence
+from pathlib import Path
+
+from raft.apply import witness
+from raft.core.config import NodeConfig
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind, HardState, kind_of
+from raft.core.log import WINDOW_BYTES_MAX, RaftLog
+from raft.core.membership import Member, MemberId, Membership, Snapshot
+from raft.storage.wal import Recovered, ReplicationLog
+from raft.storage.wal_format import DataDirError
+
+log = logging.getLogger(__name__)
+
+
+def open_log(
+    directory: Path,
+    log_bytes_max: int,
+    *,
+    fsync: bool = True,
+    keep_dropped: bool = False,
+    is_witness: bool = False,
+) -> ReplicationLog:
+    """The log of a node that keeps it to about ``log_bytes_max``.
+
+    A directory is a witness's from its first start on, or never. Raises DataDirError if it is damaged, in
+    use, or of the other kind (RoleError); or OSError.
+    """
+    segment_bytes, tail_bytes = log_bytes_max // 8, log_bytes_max // 4
+    if is_witness:
+        segment_bytes, tail_bytes = min(segment_bytes, witness.SEGMENT_BYTES_MAX), 0
+    return ReplicationLog(
+        directory,
+        fsync=fsync,
+        segment_bytes_max=segment_bytes,
+        tail_bytes_max=tail_bytes,
+        keep_dropped=keep_dropped,
+        is_witness=is_witness,
+    )
+
+
+def found_cluster(disk: ReplicationLog, founder: Member, commands: Sequence[bytes] = ()) -> None:
+    """Make ``founder`` the only member of a new cluster, whatever its state says of members.
+
+    ``commands`` are the first that the state machine gets there.
+    """
+    # A restore that was interrupted may have been of a later term.
+    term = max(1, disk.hard_state.term)
+    membership = Membership((founder,)).encode()
+    contents = [(EntryKind.MEMBERSHIP, membership)]
+    contents += [(kind_of(command), command) for command in commands]
+    first = disk.last_index + 1
+    entries = [Entry(first + i, term, *content) for i, content in enumerate(contents)]
+    disk.append(HardState(term, None), entries)  # all or nothing
+
+
+def fit_log(disk: ReplicationLog, position: Snapshot) -> bool:
+    """Make the log one that goes on from the saved state; True if it was emptied for that.
+
+    A crash while a snapshot was installed leaves the log from before, which ends too early or has
+    another entry there. Raises DataDirError if the log begins too late: what is between is lost.
+    """
+    index = position.index
+    if index + 1 < disk.first_index:
+        raise DataDirError(
+            f"the state ends at entry {index}, and the log begins only at entry {disk.first_index}: "
+            "the entries between them are lost. While the other nodes are a majority, move this data "
+            "directory away and start the node again: it copies the data from them."
+        )
+    if index <= disk.last_index and disk.term_at(index) == position.term:
+        return False
+    log.warning("the log does not reach the saved state, so a new log begins index=%d", index)
+    begin_log_after(disk, index, position.term)
+    return True
+
+
+def begin_log_after(disk: ReplicationLog, index: int, term: int) -> None:
+    """Empty the log, to go on after the entry (index, term), which the saved state has reached."""
+    # A state may have reached a term that this server's disk has not heard of: entries that others
+    # hold on a majority are applied from memory. This server gave no vote in it.
+    if term > disk.hard_state.term:
+        disk.append(HardState(term, None), [])
+    disk.reset(index, term)
+
+
+def recovered_core(
+    member_id: MemberId,
+    config: NodeConfig,
+    recovered: Recovered,
+    snapshot: Snapshot,
+    *,
+    is_witness: bool = False,
+) -> RaftCore:
+    """The core of a node that starts, from what its disk holds."""
+    return RaftCore(
+        member_id,
+        config.in_ticks(),
+        RaftLog(
+            recovered.last_index,
+            recovered.term_runs,
+            recovered.tail,
+            first_index=recovered.first_index,
+            base_term=recovered.base_term,
+            window_bytes_max=witness.WINDOW_BYTES_MAX if is_witness else WINDOW_BYTES_MAX,
+        ),
+        recovered.hard_state,
+        [(snapshot.membership_index, snapshot.membership), *recovered.memberships],
+        random.Random(),
+        commit_index=snapshot.index,
+        is_witness=is_witness,
+    )

@@ -1,0 +1,386 @@
+"""The core behind one lock. The thread ``raft-loop`` does the work that a change of it makes due.
+
+The core (``raft/core/consensus.py``) decides, and does nothing. Whoever changes it, with a proposal, a
+message or the time, does it within ``with driver.changing:``. That takes the lock, notes who leads
+afterwards, and wakes the loop. ``turn`` applies what is committed, answers clients, and sends to the
+peers. Another thread writes the log, and then sends what had to wait for the disk.
+
+Rule 1: hold the lock for work in memory only, and to wake others. Work that takes longer, or another
+lock, goes into ``calls``, which the loop makes without it.
+Rule 2: whoever releases the lock and takes it again looks at role and term again.
+Rule 3: a thread that fails ends the node. A node without its timer, say, would be worse than a
+dead one, because the others count on it.
+
+Lock order, outermost first: a link's sending lock; this lock; the locks inside a link or another
+part of the node. The state machine has a lock of its own, so it is called without this one, except
+for its properties and ``require_program``.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final
+
+from raft.apply.applier import Applier
+from raft.apply.cluster_clock import ClusterClock, steady_ms
+from raft.apply.hash_check import StateAudit
+from raft.apply.witness import WitnessMachine
+from raft.core.config import NodeConfig
+from raft.core.membership import Identity, MemberId, Membership, Snapshot
+from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome
+from raft.core.ready import Ready, Role
+from raft.core.state_machine import StateMachine
+from raft.driver.bootstrap import recovered_core
+from raft.driver.legacy_chunks import Pieces
+from raft.driver.log_writer import LogWriter
+from raft.driver.replicator import Replicator
+from raft.driver.snapshots import StateKeeper
+from raft.requests.read_index import Lease
+from raft.requests.tracker import Callers
+from raft.storage.disk_health import DiskHealth
+from raft.storage.wal import ReplicationLog
+from raft.transport.event_loop import Loop, soonest
+from raft.transport.links import PeerLink, PeerLinks
+
+log = logging.getLogger(__name__)
+
+# While writes flow, followers learn of a new commit index with the next entries. One that no
+# entries have taken along for this long gets a message of its own.
+COMMIT_NEWS_S: Final = 0.003
+
+
+class Changing:
+    """The context in which the core may be changed."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+
+    def __enter__(self) -> None:
+        self._driver.lock.acquire()
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            self._driver.follow_locked()
+        finally:
+            self._driver.lock.release()
+        self._driver.loop.wake()
+
+
+class Driver:
+    """The core, its lock, and the parts of a node that work for it."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        identity: Identity,
+        disk: ReplicationLog,
+        machine: StateMachine,
+        links: PeerLinks,
+        loop: Loop,
+        *,
+        boot_id: str,
+        on_step_down: Callable[[], None],
+        on_fatal: Callable[[BaseException], None],
+    ) -> None:
+        assert disk.is_witness == isinstance(machine, WitnessMachine)
+        self.config = config
+        self.identity = identity
+        self.machine = machine
+        self.on_fatal = on_fatal
+        self._on_step_down = on_step_down
+        self.loop = loop
+        # Called in each turn when clients have their answers: the program proposes what has gathered.
+        # Returns after how many seconds it wants the next turn at the latest, or None.
+        self.on_propose: Callable[[], float | None] = lambda: None
+        # What the loop is to call, without a lock, in this order. Any thread may add to it.
+        self.calls: deque[Callable[[], object]] = deque()
+        self.lock = threading.Lock()  # guards all that follows
+        self.changing = Changing(self)
+        self.core = core = recovered_core(
+            identity.member_id, config, disk.recovered, machine.position, is_witness=disk.is_witness
+        )
+        self.links = links
+        self.stopping = False
+        self.leader_changes = 0  # that this node has seen
+        # Notified when another node leads, and when this one may begin to serve.
+        self.leader_changed = threading.Condition(self.lock)
+        # The leader's commit index, and when it was last seen to move.
+        self._commit_index, self._committed_s = 0, 0.0
+        # The others go on while this machine sleeps, so the lease needs a clock that does, too.
+        self.lease = Lease(
+            config.lease_reads, config.election_timeout_min_s, lambda: steady_ms() / 1000
+        )
+        self.audit = StateAudit(identity.member_id)
+        self.pieces = Pieces()
+        self.cluster_clock = ClusterClock(
+            identity.member_id, machine.last_stamp_ms, machine.clock_offset_ms
+        )
+        # Role, term, leader and membership when ``follow_locked`` last looked.
+        self._seen = (Role.FOLLOWER, core.term, core.leader_id)
+        self._seen_membership = Membership()
+        self._led_term = 0  # the last term of which a leader is known
+
+        self.disk_health = DiskHealth(disk, machine)
+        self.applier = Applier(
+            *(self.lock, core, disk, machine, self.cluster_clock),
+            on_applied=lambda entries, results: self.callers.applied(entries, results),
+            on_restored=lambda index: self.callers.restored(index),
+            on_halt=self._on_halt,
+        )
+        self.callers = Callers(
+            *(config, core, machine, links, self.applier, self.cluster_clock),
+            *(self.lease, self.audit, self.disk_health),
+            boot_id=boot_id,
+            calls=self.calls,
+            wake=loop.wake,
+        )
+        self.writer = LogWriter(
+            *(self.lock, core, disk, self.disk_health, self.applier.milestones),
+            on_durable=self._on_durable,
+        )
+        self.keeper = StateKeeper(identity.member_id, disk, machine, self, config.log_bytes_max)
+        self.replicator = Replicator(
+            *(self.changing, core, disk, links),
+            move=self.keeper.moves.put,
+            on_snapshot_due=self.keeper.want,
+        )
+
+    # ---- Thread raft-loop ----------------------------------------------------------------------
+
+    def turn(self) -> float | None:
+        """Do what is due; returns after how many seconds there is more to do, None if nothing waits."""
+        if self.callers.has_hurried:
+            self._tell_hurried()
+        lent_s = self.loop.lend()
+        if self._may_wait_for_disk:
+            self.writer.write_if_quick()
+        self.applier.apply_committed()
+        if not self.loop.take_back(lent_s):
+            return None
+        if self._make_calls():  # which answer clients
+            # Their next requests may be here by now, and can go with the others.
+            self.loop.look()
+        program_s = self.on_propose()
+        self._make_calls()
+        with self.lock:
+            self.callers.move_writes()
+            next_s = self._replicate_locked()
+            ready = self.core.ready()
+            links = self.links.take_due()
+        for link in links:
+            link.send()
+        # The writer comes last, because it competes for the interpreter lock.
+        if ready is not None:
+            self.writer.hand_over(ready)
+        # ``look`` may have brought news of what is committed.
+        if self.applier.has_work:
+            return 0
+        return soonest(next_s, program_s)
+
+    @property
+    def _may_wait_for_disk(self) -> bool:
+        """Whether the loop may write the log itself, which spares the time to wake another thread.
+
+        A leader has to hear its followers meanwhile. A follower may if it has no clients, or if they wait for
+        their own writes and none for a read.
+        """
+        if self.core.role is Role.LEADER:
+            return False
+        only_write = self.callers.writes.handed_count and not self.callers.reads.waiting
+        return bool(only_write) or not self.loop.has_clients
+
+    def _tell_hurried(self) -> None:
+        """Followers whose callers wait hear of a commit first: then they apply it while this leader does."""
+        with self.lock:
+            self._replicate_locked()
+            links = self.links.take_due()
+        for link in links:
+            link.send()
+
+    def last_turn(self) -> None:
+        """In the place of ``turn`` after a fault, when the core can't be trusted: tell those who wait."""
+        self._make_calls()
+
+    def _make_calls(self) -> bool:
+        """Make the calls that have gathered; False: there are none."""
+        if not self.calls:
+            return False
+        while self.calls:
+            self.calls.popleft()()
+        return True
+
+    # ---- Caller holds the lock -----------------------------------------------------------------
+
+    def _replicate_locked(self) -> float | None:
+        """Queue what is due for the followers; see ``turn`` for the result."""
+        if self.core.role is not Role.LEADER:
+            return None
+        now_s, commit_index = time.monotonic(), self.core.log.commit_index
+        if commit_index != self._commit_index:
+            self._commit_index, self._committed_s = commit_index, now_s
+        flows = now_s - self._committed_s < COMMIT_NEWS_S
+        hurried = self.callers.take_hurried()
+        self.replicator.queue_due_locked(tells_commit=not flows, hurried=hurried)
+        return COMMIT_NEWS_S if flows else None
+
+    def follow_locked(self) -> None:
+        """After each change of the core, before the lock is let go of: see who may go on, or must end."""
+        core = self.core
+        self.lease.follow(core.leadership)  # before the messages of a new round leave
+        if core.membership is not self._seen_membership:
+            self._follow_membership_locked()
+        if (core.role, core.term, core.leader_id) != self._seen:
+            self._follow_role_locked()
+        self.callers.answer_reads()
+        if (question := self.callers.questions.next_question()) is not None:
+            self.links.put([question])
+
+    def _follow_role_locked(self) -> None:
+        """The role, the term or the leader has changed."""
+        core, (old_role, old_term, old_leader) = self.core, self._seen
+        if core.leader_id is not None and (core.term, core.leader_id) != (old_term, old_leader):
+            self.leader_changes += 1
+        self._seen = (core.role, core.term, core.leader_id)
+        self.leader_changed.notify_all()
+        if core.leader_id is not None and core.term != self._led_term:
+            # Not when the term begins: votes may be slow, and the last leader goes on meanwhile.
+            self._led_term = core.term
+            self.lease.begin()
+        has_stepped_down = old_role is Role.LEADER and (
+            core.role is not Role.LEADER or core.term != old_term
+        )
+        self.callers.leader_changed(has_stepped_down=has_stepped_down)
+        if has_stepped_down:
+            self.calls.append(self._on_step_down)
+        self.keeper.lead(core.term if core.role is Role.LEADER else 0)
+        leader = core.membership.get(core.leader_id or "")
+        name = leader.node_id if leader else core.leader_id
+        text = "role=%s term=%d leader=%s"
+        self.calls.append(partial(log.info, text, core.role, core.term, name))
+
+    def _follow_membership_locked(self) -> None:
+        """Keep one link to each other member."""
+        former, membership = self._seen_membership, self.core.membership
+        self._seen_membership = membership
+        voters = ",".join(m.node_id for m in membership.members if m.voter)
+        learners = ",".join(m.node_id for m in membership.members if not m.voter)
+        self.calls.append(partial(log.info, "members voters=%s learners=%s", voters, learners))
+        news = (m for m in membership.found_anew(former) if m.member_id != self.identity.member_id)
+        self.calls.extend(map(self.links.to, news))
+        self.links.dead.intersection_update(self.links)
+
+    def _on_durable(self, ready: Ready) -> Sequence[PeerLink]:
+        """This Ready is on the disk. Returns the links that have to send now."""
+        core = self.core
+        core.advance(ready)
+        self.follow_locked()
+        self.links.put(ready.messages)
+        if self.config.async_replication and core.role is Role.LEADER:
+            self.callers.finish(self.callers.writes.durable(core.log.stable_index))
+        if self.callers.has_hurried:
+            self._replicate_locked()  # tell waiting followers now, before the loop wakes
+        if self.calls or core.log.commit_index > self.applier.applied_index:
+            self.loop.wake()
+        return self.links.take_due()
+
+    def _on_halt(self, why: str) -> None:
+        """This program does not know what the others do, so it applies no more, and must not lead.
+
+        It goes on to store and acknowledge entries. That needs no understanding of them.
+        """
+        self.core.step_down()
+        self.calls.append(partial(log.error, "%s", why))
+        self.follow_locked()
+        # Committed writes too: they will be applied elsewhere, and nobody here learns their
+        # results.
+        self.callers.end_all(why)
+
+    # ---- What the members' programs understand, and what time it is ----------------------------
+
+    def outdated_locked(self) -> set[MemberId]:
+        """The voters that can't lead, because their programs do not know all that was agreed on."""
+        level = self.machine.level
+        voters = self.core.membership.voters
+        return {voter for voter in voters if self.links.program_of(voter).level < level}
+
+    @property
+    def clock_trouble(self) -> str:
+        """The fault of this machine's wall clock; "" if it has none, or nobody needs the clock."""
+        return self.cluster_clock.trouble if self.machine.level > 1 else ""
+
+    def tell_time_locked(self, members: Iterable[MemberId]) -> None:
+        """Tell these what time it is."""
+        clock, term = self.cluster_clock, self.core.term
+        self.links.put(clock.report(member_id, term) for member_id in members)
+
+    # ---- For the StateKeeper: see ``raft.driver.snapshots.Host`` --------------------------------------
+
+    @property
+    def is_suspect(self) -> bool:
+        return bool(self.audit.trouble) or self.applier.is_aborted
+
+    @property
+    def applied_index(self) -> int:
+        return self.applier.applied_index
+
+    def begin_save(self) -> tuple[int, Callable[[], None]]:
+        with self.applier.alone():
+            with self.lock:
+                position = self._position_locked(self.applier.applied_index)
+            return position.index, self.machine.begin_save(position)
+
+    def _position_locked(self, index: int) -> Snapshot:
+        membership_index, membership = self.core.membership_at(index)
+        return Snapshot(index, self.core.log.term_at(index), membership, membership_index)
+
+    def position_for(self, member_id: MemberId, index: int) -> Snapshot | None:
+        with self.lock:
+            if member_id != self.core.membership.witness_id:
+                return None
+            return self._position_locked(max(index, self.core.log.first_index - 1))
+
+    def live_match_indexes(self) -> list[int]:
+        with self.lock:
+            leadership = self.core.leadership
+            return [
+                progress.match_index
+                for member_id, progress in leadership.progress.items()
+                if member_id in leadership.answering and self.links.is_alive(member_id, but_for="")
+            ]
+
+    def drop_log(self, index: int) -> None:
+        with self.lock:
+            may_drop = self.core.may_drop_log
+        if may_drop:
+            self.writer.drop_before(index)
+
+    def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
+        with self.changing:
+            self.core.leadership.snapshot_ended(member_id, index)
+
+    def post(self, message: Message) -> None:
+        with self.lock:
+            link = self.links.get(message.to)
+        if link is not None:
+            link.post(message)
+
+    def answer_chunk(
+        self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
+    ) -> None:
+        with self.changing:
+            self.core.answer_chunk(chunk, received_bytes, outcome)
+
+    def install(self, snapshot: Snapshot, replace_state: Callable[[], None]) -> bool:
+        with self.applier.alone():
+            if self.applier.applied_index >= snapshot.index:
+                return False
+            replace_state()
+            with self.changing:
+                self.core.restore(snapshot)
+                self.applier.restored_locked(snapshot.index)
+        return True

@@ -1,0 +1,80 @@
+"""Large entries that a leader of protocol 4 to 6 sends in pieces.
+
+Such a leader sends the data first, named by its digest. The append then only refers to it
+(``AppendReference``). This version sends no pieces (``raft/core/chunks.py`` has its way), but has to take them
+while a cluster is upgraded.
+
+Rule 1: the digest of the data is its name. So a reference can't bring in other bytes than the leader's.
+Rule 2: the follower answers each piece with how much it has without a gap. The leader goes on from
+there, whatever was lost.
+Rule 3: the follower holds the data in memory, up to a limit, and may forget it. Then it is sent again.
+
+No I/O, and no lock of its own: the node's.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from io import BytesIO
+from typing import Final
+
+from raft.core.messages import DIGEST_BYTES, PayloadPiece
+
+# The most that a follower holds. A leader sends less than that ahead at a time.
+HELD_BYTES_MAX: Final = 256 * 1024 * 1024
+# A follower forgets data whose entry does not come within this: its leader is gone, or gave it up.
+HELD_S_MAX: Final = 30.0
+# After the entry has come, it keeps the data a little longer, in case the answer to the leader is
+# lost.
+HELD_AFTER_S: Final = 3.0
+
+
+@dataclass(slots=True)
+class _Held:
+    """Data of which a piece has arrived, or all."""
+
+    size_bytes: int
+    until_s: float
+    buffer: BytesIO = field(default_factory=BytesIO)  # it gives its bytes without copying them
+    # Grows with each piece. To hash everything at the end would take a tenth of a second.
+    hash: blake2b = field(default_factory=lambda: blake2b(digest_size=DIGEST_BYTES))
+
+
+class Pieces:
+    """The data that this follower holds for entries to come."""
+
+    def __init__(self, bytes_max: int = HELD_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
+        self._held: dict[bytes, _Held] = {}  # by digest; the one that grew last is at the end
+
+    def take(self, piece: PayloadPiece, now_s: float) -> int:
+        """Keep this piece, if it continues what is held. Returns how much is held without a gap."""
+        held = self._held.pop(piece.digest, None) or _Held(piece.size_bytes, 0.0)
+        if (piece.offset, piece.size_bytes) == (held.buffer.tell(), held.size_bytes):
+            held.buffer.write(piece.data)
+            held.hash.update(piece.data)
+            if held.buffer.tell() == held.size_bytes and held.hash.digest() != piece.digest:
+                return 0
+        held.until_s = now_s + HELD_S_MAX
+        self._held[piece.digest] = held
+        while len(self._held) > 1 and self._held_bytes > self._bytes_max:
+            del self._held[next(iter(self._held))]
+        return held.buffer.tell()
+
+    @property
+    def _held_bytes(self) -> int:
+        return sum(held.buffer.tell() for held in self._held.values())
+
+    def get(self, digest: bytes, now_s: float) -> bytes | None:
+        """The data with this name, for its entry; None if it is not complete here."""
+        held = self._held.get(digest)
+        if held is None or held.buffer.tell() < held.size_bytes:
+            return None
+        held.until_s = now_s + HELD_AFTER_S
+        return held.buffer.getvalue()
+
+    def forget_old(self, now_s: float) -> None:
+        """Forget data that has waited too long."""
+        for digest in [d for d, held in self._held.items() if held.until_s < now_s]:
+            del self._held[digest]

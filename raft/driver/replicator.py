@@ -1,0 +1,85 @@
+"""Sends each follower what it needs.
+
+The core decides what that is (``raft/core/leadership.py``). Most often the core has it in memory. Old entries
+are read from the disk by the thread ``state-mover``, because the loop must not wait for a disk. If even
+the disk has them no more, a snapshot is asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from contextlib import AbstractContextManager
+from functools import partial
+
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry
+from raft.core.membership import MemberId
+from raft.core.messages import AppendEntries
+from raft.core.ready import EntriesOnDisk, SnapshotDue
+from raft.storage.wal import ReplicationLog
+from raft.transport.links import PeerLinks
+
+
+class Replicator:
+    """Queues messages for the followers."""
+
+    def __init__(
+        self,
+        changing: AbstractContextManager[None],
+        core: RaftCore,
+        disk: ReplicationLog,
+        links: PeerLinks,
+        *,
+        move: Callable[[Callable[[], None]], None],
+        on_snapshot_due: Callable[[MemberId, int], None],
+    ) -> None:
+        """``move(call)`` has the thread ``state-mover`` make this call.
+
+        ``on_snapshot_due(member_id, match_index)`` is called if the log lacks what one needs.
+        """
+        self._changing = changing  # the driver's
+        self._core = core
+        self._disk = disk
+        self._links = links
+        self._move = move
+        self._on_snapshot_due = on_snapshot_due
+        self._moving: set[MemberId] = set()  # followers whose next entries are being read
+
+    # ---- Caller holds the node's lock ----------------------------------------------------------
+
+    def queue_due_locked(self, *, tells_commit: bool, hurried: Container[MemberId] = ()) -> None:
+        """Queue what is due by now.
+
+        A new commit index is a reason for a message if ``tells_commit``, and for ``hurried`` followers.
+        """
+        for member_id, link in self._links.items():
+            if not link.is_up:
+                continue
+            tells = tells_commit or member_id in hurried
+            due = self._core.leadership.append_for(member_id, tells_commit=tells)
+            if isinstance(due, AppendEntries):
+                self._links.put([due])
+            elif isinstance(due, SnapshotDue):
+                self._core.leadership.snapshot_started(member_id)
+                match_index = self._core.leadership.progress[member_id].match_index
+                self._on_snapshot_due(member_id, match_index)
+            elif due is not None and member_id not in self._moving:
+                self._moving.add(member_id)
+                self._move(partial(self._send_old, member_id, due))
+
+    # ---- Thread state-mover --------------------------------------------------------------------
+
+    def _send_old(self, member_id: MemberId, due: EntriesOnDisk) -> None:
+        """Send entries that are not in memory."""
+        entries = self._read(due)
+        with self._changing:
+            self._moving.discard(member_id)
+            # Nothing is sent if the follower needs others by now: the next turn sees to those.
+            if append := self._core.leadership.append_with(member_id, entries):
+                self._links.put([append])
+
+    def _read(self, wanted: EntriesOnDisk) -> list[Entry]:
+        try:
+            return self._disk.read(wanted.first, wanted.last, self._core.config.append_bytes_max)
+        except IndexError:
+            return []  # truncated or dropped since the core asked for them

@@ -1,0 +1,533 @@
+"""Saves and sends the state, and compacts the log.
+
+A follower that needs entries which the log has dropped gets a *snapshot* instead: a copy of the
+saved state, in chunks. It answers each chunk, and then gets the next.
+
+Rule 1: the log lets go of an entry only when a durable state holds its effect (paper section 7).
+Rule 2: a received state is complete, checked and durable before the core hears of it and the log is
+emptied. A crash between any two steps leaves a state and a log that fit
+(``raft.driver.bootstrap.fit_log``).
+Rule 3: a transfer may be interrupted anywhere. If a chunk comes again, the answer says what is here
+already. If one is missing, both sides begin anew.
+Rule 4: each side gives a transfer up only when the other one is silent. To install a large state may
+take minutes, so the follower goes on answering meanwhile.
+
+The driver (``raft/driver/driver.py``) calls this, and is called back through ``Host``.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import secrets
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from queue import SimpleQueue
+from typing import Final, Protocol
+
+from raft.apply import witness
+from raft.core.errors import StateError
+from raft.core.membership import MemberId, Membership, Snapshot
+from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
+from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
+from raft.storage.wal import ReplicationLog
+from raft.storage.wal_format import FilesGoneError
+
+log = logging.getLogger(__name__)
+
+CHUNK_BYTES: Final = 256 * 1024
+# After this long the state is saved even if the log is short, so that a restart has little to
+# apply.
+SAVE_INTERVAL_S: Final = 60.0
+# Each save comes after a random share, from this on, of that time or of the log that makes it due.
+# Nodes whose logs grow alike would otherwise save at the same moment, and no majority would be free
+# to answer clients.
+SAVE_SHARE_MIN: Final = 0.5
+POLL_S: Final = 0.5
+RESEND_S: Final = 3.0
+RETRY_S: Final = 5.0
+# After this much silence a transfer is given up. The leader frees its copy of the state and the log
+# behind it, the follower what it has received.
+SILENCE_S: Final = 120.0
+# The log keeps what a live follower needs next, also while that gets a snapshot. Otherwise it would soon
+# need another one. For this the log may grow to this many times its usual size or, on a disk with room,
+# this many times the last snapshot or PINNED_BYTES_MIN: two large commands fill a short log, and a
+# large snapshot takes long to send.
+PINNED_FACTOR: Final = 4
+PINNED_BYTES_MIN: Final = 64 * 1024 * 1024
+PINNED_AFTER_S: Final = 10.0  # for a follower that has just installed a snapshot
+# Each is a copy of the state on this node's disk.
+TRANSFERS_MAX: Final = 2
+# More entries are not kept for slow followers, however small they are: to apply this many takes
+# seconds, and a snapshot is no slower.
+TAIL_ENTRIES_MAX: Final = 200_000
+# For this long the status names a follower that could not keep up.
+BEHIND_S: Final = 60.0
+
+
+class Host(Protocol):
+    """The methods of the node that ``StateKeeper`` calls. Each takes the locks that it needs."""
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether this node's state differs from the others': then it must not be saved."""
+
+    @property
+    def applied_index(self) -> int:
+        """The last entry that the state machine has applied."""
+
+    def begin_save(self) -> tuple[int, Callable[[], None]]:
+        """The applied index, and a function that saves the state as it is there."""
+
+    def position_for(self, member_id: MemberId, index: int) -> Snapshot | None:
+        """What this follower gets instead of the state at ``index``, if it is the witness."""
+
+    def live_match_indexes(self) -> list[int]:
+        """The match index of each follower that is connected and answers; none unless this node leads."""
+
+    def drop_log(self, index: int) -> None:
+        """Let go of the entries before ``index``, on disk and in the core."""
+
+    def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
+        """This follower now has the state at ``index``. None: the transfer has failed."""
+
+    def post(self, message: Message) -> None:
+        """Send this message. It may be lost."""
+
+    def answer_chunk(
+        self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
+    ) -> None:
+        """Answer this chunk of the leader's."""
+
+    def install(self, snapshot: Snapshot, replace_state: Callable[[], None]) -> bool:
+        """Call ``replace_state``, which puts a received state in the place of this node's.
+
+        If this node has got as far by itself, do nothing and return False.
+        """
+
+
+@dataclass
+class _Outgoing:
+    """The transfer of a state to one follower."""
+
+    member_id: MemberId
+    reader: SnapshotReader
+    snapshot_id: int
+    began_s: float
+    sent_s: float
+    heard_s: float  # when the follower last answered
+    offset: int = 0  # the follower has everything before this
+
+
+@dataclass
+class _Incoming:
+    """The transfer of a state to this node."""
+
+    last_chunk: SnapshotChunk
+    writer: SnapshotWriter
+    heard_s: float = 0.0  # when the last chunk came
+    is_whole: bool = False
+
+
+class StateKeeper:
+    """Saves this node's state, and moves states between nodes.
+
+    The thread ``state-flusher`` saves, opens and installs. The thread ``state-mover`` reads and writes
+    the chunks.
+    """
+
+    def __init__(
+        self,
+        member_id: MemberId,
+        disk: ReplicationLog,
+        machine: StateMachine,
+        host: Host,
+        log_bytes_max: int,
+    ) -> None:
+        self._member_id = member_id
+        self._disk = disk
+        self._machine = machine
+        self._host = host
+        self._log_bytes_max = log_bytes_max
+        # Guards the following fields. Hold it for work in memory only. It may be taken while the
+        # node's lock is held.
+        self._lock = threading.Lock()
+        self._due = threading.Condition(self._lock)
+        self._term = 0  # of this node's leadership; 0: it does not lead
+        self._wanted: set[MemberId] = set()  # followers that need a snapshot
+        self._begun_s: dict[MemberId, float] = {}  # when they were last sent one
+        self._outgoing: dict[MemberId, _Outgoing] = {}
+        self._over: list[_Outgoing] = []  # whose files are to be closed
+        # The followers that have installed a state: its index, and when they did.
+        self._installed: dict[MemberId, tuple[int, float]] = {}
+        self._snapshot_bytes = 0  # the size of the last snapshot that was sent
+        self._behind_s: dict[MemberId, float] = {}  # when it was last seen that they can't keep up
+        self._incoming: _Incoming | None = None
+        self._stopping = False
+        # What state-mover is to do, in this order; None: end.
+        self.moves: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        # Held while the state is saved or replaced. Guards the following fields. Taken before any
+        # other lock.
+        self._saving = threading.Lock()
+        self._saved_index = machine.position.index
+        self._saved_s = time.monotonic()
+        self._saved_log_bytes = 0  # the size of the log after the last save
+        self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
+        self._is_log_pinned = False  # entries that the last save covers are kept for a follower
+        self.trouble = ""  # why the state can't be saved, for a person; "" if it can
+
+    # ---- Any thread, any lock held -------------------------------------------------------------
+
+    def lead(self, term: int) -> None:
+        """This node leads in ``term``. 0: it does not lead, so its transfers have ended."""
+        with self._lock:
+            if term != self._term:
+                self._term = term
+                self._wanted.clear()
+                self._installed.clear()
+                self._behind_s.clear()
+                self._over += self._outgoing.values()
+                self._outgoing.clear()
+                self._due.notify()
+
+    def want(self, member_id: MemberId, match_index: int) -> None:
+        """The log has dropped what this follower needs. Their logs agree up to ``match_index``."""
+        with self._lock:
+            installed_index, _ = self._installed.get(member_id, (0, 0.0))
+            if self._is_pinned_locked(member_id) and match_index <= installed_index:
+                self._behind_s[member_id] = time.monotonic()
+                log.warning(
+                    "member=%s can't keep up: while it copied the state, the log entries that it needs "
+                    "next were deleted, so it copies the state again. Let all nodes keep a longer log",
+                    member_id,
+                )
+            self._wanted.add(member_id)
+            self._due.notify()
+
+    def _is_pinned_locked(self, member_id: MemberId) -> bool:
+        _, installed_s = self._installed.get(member_id, (0, 0.0))
+        return time.monotonic() - installed_s < PINNED_AFTER_S
+
+    def progress(self) -> dict[MemberId, float]:
+        """The followers that are getting a snapshot, and which share of it they have."""
+        with self._lock:
+            waiting = dict.fromkeys(self._wanted, 0.0)
+            sent = {m: out.offset / out.reader.size_bytes for m, out in self._outgoing.items()}
+            return waiting | sent
+
+    def resend(self, member_id: MemberId) -> None:
+        """The connection is new, so the last chunk to this follower may be lost: send it again."""
+        self.moves.put(partial(self._resend, member_id))
+
+    # ---- Thread state-mover --------------------------------------------------------------------
+
+    def run_moves(self) -> None:
+        """Move chunks until ``stop``."""
+        while (move := self.moves.get()) is not None:
+            move()
+
+    def _resend(self, member_id: MemberId) -> None:
+        with self._lock:
+            outgoing = self._outgoing.get(member_id)
+            term = self._term
+        if outgoing is not None:
+            self._send(outgoing, term)
+
+    def _send(self, outgoing: _Outgoing, term: int) -> None:
+        outgoing.sent_s = time.monotonic()
+        try:
+            data = outgoing.reader.read(outgoing.offset, CHUNK_BYTES)
+        except OSError as error:  # closed: the transfer is over
+            log.debug("snapshot not sent: %s", error)
+            return
+        self._host.post(
+            SnapshotChunk(
+                sender=self._member_id,
+                to=outgoing.member_id,
+                term=term,
+                snapshot_id=outgoing.snapshot_id,
+                offset=outgoing.offset,
+                data=data,
+                is_last=outgoing.offset + len(data) == outgoing.reader.size_bytes,
+            )
+        )
+
+    def on_reply(self, reply: SnapshotReply) -> None:
+        """A follower has answered a chunk that was sent in this term."""
+        with self._lock:
+            outgoing = self._outgoing.get(reply.sender)
+            if outgoing is None or outgoing.snapshot_id != reply.snapshot_id:
+                return
+            outgoing.heard_s = time.monotonic()
+            index = None
+            if reply.outcome is SnapshotOutcome.INSTALLED:
+                # Note it before the transfer ends, so that _drop_log keeps what comes next.
+                index = outgoing.reader.index
+                self._installed[reply.sender] = (index, time.monotonic())
+            if reply.outcome is not SnapshotOutcome.MORE:
+                self._over.append(self._outgoing.pop(reply.sender))
+                self._due.notify()
+        if reply.outcome is SnapshotOutcome.MORE:
+            # If the answer is an old one, its follower has been sent more already.
+            if outgoing.offset < reply.received_bytes <= outgoing.reader.size_bytes:
+                outgoing.offset = reply.received_bytes
+                self._send(outgoing, reply.term)
+            return
+        if index is not None:
+            took_s = time.monotonic() - outgoing.began_s
+            log.info("snapshot installed by member=%s seconds=%.1f", reply.sender, took_s)
+        self._host.snapshot_ended(reply.sender, index)
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether another node sends its state to this one."""
+        return self._incoming is not None
+
+    def left_behind(self, membership: Membership) -> tuple[str, ...]:
+        """The names of members that needed a state again soon after they had installed one.
+
+        The log is too short for them. Any lock may be held.
+        """
+        latest_s = time.monotonic() - BEHIND_S
+        with self._lock:
+            behind = [m for m, seen_s in self._behind_s.items() if seen_s > latest_s]
+        return tuple(m.node_id for m in membership.members if m.member_id in behind)
+
+    def on_chunk(self, chunk: SnapshotChunk) -> None:
+        """A chunk has come from the leader of the present term."""
+        with self._lock:
+            incoming = self._incoming
+            is_installing = incoming is not None and incoming.is_whole
+        if incoming is not None and is_installing:
+            # A chunk of another transfer gets no answer, so that it is sent again.
+            if incoming.last_chunk.snapshot_id == chunk.snapshot_id:
+                self._host.answer_chunk(chunk, incoming.writer.received_bytes, SnapshotOutcome.MORE)
+            return
+        if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:
+            if chunk.offset:
+                self._host.answer_chunk(chunk, 0, SnapshotOutcome.REFUSED)
+                return
+            if incoming is not None:
+                incoming.writer.abort()
+            log.info("receiving a snapshot from=%s", chunk.sender)
+            try:
+                incoming = _Incoming(chunk, self._machine.receive_snapshot())
+            except OSError as error:
+                log.error("a snapshot can't be received: %s", error)
+                with self._lock:
+                    self._incoming = None
+                self._host.answer_chunk(chunk, 0, SnapshotOutcome.REFUSED)
+                return
+        incoming.last_chunk, incoming.heard_s = chunk, time.monotonic()
+        is_whole = False
+        if chunk.offset == incoming.writer.received_bytes:
+            try:
+                incoming.writer.write(chunk.data)
+            except OSError as error:
+                self._refuse(incoming, error)
+                return
+            is_whole = chunk.is_last
+        with self._lock:
+            self._incoming = incoming
+            # Only now: state-flusher could otherwise install it before _incoming is set, and then
+            # would find it here once more.
+            incoming.is_whole = is_whole
+            if is_whole:
+                self._due.notify()
+                return
+        received_bytes = incoming.writer.received_bytes
+        self._host.answer_chunk(chunk, received_bytes, SnapshotOutcome.MORE)
+
+    def _drop_silent(self) -> None:
+        """Drop a part of a state whose leader is gone. The next one may have no reason to send any."""
+        with self._lock:
+            incoming = self._incoming
+            if not incoming or incoming.is_whole or time.monotonic() < incoming.heard_s + SILENCE_S:
+                return
+            self._incoming = None
+        log.warning("snapshot given up: no more comes from member=%s", incoming.last_chunk.sender)
+        incoming.writer.abort()
+
+    def _refuse(self, incoming: _Incoming, error: Exception) -> None:
+        log.error("a snapshot can't be installed: %s", error)
+        incoming.writer.abort()
+        with self._lock:
+            self._incoming = None
+        self._host.answer_chunk(incoming.last_chunk, 0, SnapshotOutcome.REFUSED)
+
+    # ---- Thread state-flusher ------------------------------------------------------------------
+
+    def run(self) -> None:
+        """Do what is due, until ``stop``. Then save once more."""
+        while not self._stopping:
+            self._check_files()
+            with self._lock:
+                whole = self._incoming is not None and self._incoming.is_whole
+                if not (self._may_begin_locked() or self._over or whole):
+                    self._due.wait(POLL_S)
+                over, self._over = self._over, []
+                wanted = self._may_begin_locked()
+                self._wanted.difference_update(wanted)
+            for outgoing in over:
+                outgoing.reader.close()
+            self._install_received()
+            if self._is_save_due():
+                self.save()
+            elif self._is_log_pinned:
+                self._drop_unpinned()
+            for member_id in wanted:
+                self._begin_sending(member_id)
+            self._resend_late()
+            if self.is_receiving:
+                self.moves.put(self._drop_silent)
+        self.save()
+
+    def _check_files(self) -> None:
+        """Raise FilesGoneError if the log was deleted: what is written to it would be lost."""
+        if path := self._disk.missing_file():
+            raise FilesGoneError(path)
+
+    def _may_begin_locked(self) -> list[MemberId]:
+        # If a follower refuses a snapshot, because its disk is full perhaps, the next one has to
+        # wait: each takes a copy of the state.
+        latest_s = time.monotonic() - RETRY_S
+        ready = [m for m in self._wanted if self._begun_s.get(m, latest_s) <= latest_s]
+        return ready[: TRANSFERS_MAX - len(self._outgoing)]
+
+    def stop(self) -> None:
+        """Let ``run`` end."""
+        with self._lock:
+            self._stopping = True
+            self._due.notify()
+        self.moves.put(None)
+
+    def _is_save_due(self) -> bool:
+        log_bytes = self._save_share * self._log_bytes_max / 2
+        # Parts would only move from the log into the state, and be gone soon after.
+        log_bytes += sum(self._machine.parts.progress().values())
+        if self._disk.size_bytes - self._saved_log_bytes > log_bytes:
+            return True
+        return time.monotonic() - self._saved_s > self._save_share * SAVE_INTERVAL_S
+
+    def save(self) -> None:
+        """Save the state, and let go of the log behind it. Any thread. See ``trouble``."""
+        with self._saving:
+            if not self._host.is_suspect:
+                self._save()
+
+    def _save(self) -> None:
+        try:
+            if self._host.applied_index > self._saved_index:
+                index, save = self._host.begin_save()
+                save()
+                self._saved_index = index
+        except (OSError, StateError) as error:
+            if not self.trouble:
+                log.error("the state can't be saved, so the log grows: %s", error)
+            self.trouble = f"the state can't be saved: {error}"
+        else:
+            self.trouble = ""
+            self._drop_log()
+        self._saved_s = time.monotonic()
+        self._saved_log_bytes = self._disk.size_bytes
+        self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
+
+    def _drop_unpinned(self) -> None:
+        """Drop the entries that followers have received since the last save."""
+        with self._saving:
+            size_bytes = self._disk.size_bytes
+            self._drop_log()
+            self._saved_log_bytes -= max(0, size_bytes - self._disk.size_bytes)
+
+    def _drop_log(self) -> None:
+        tail = self._disk.tail_start(self._log_bytes_max // 2)
+        entries_max = witness.TAIL_ENTRIES_MAX if self._disk.is_witness else TAIL_ENTRIES_MAX
+        tail = max(tail, self._disk.last_index - entries_max + 1)
+        keep = min(self._saved_index + 1, tail)
+        with self._lock:
+            pins = [o.reader.index + 1 for o in self._outgoing.values()]
+            pins += [i + 1 for m, (i, _) in self._installed.items() if self._is_pinned_locked(m)]
+        first_index = self._disk.first_index
+        pins += [match + 1 for match in self._host.live_match_indexes() if match + 1 >= first_index]
+        self._is_log_pinned = min(pins, default=keep) < keep and self._may_grow()
+        if self._is_log_pinned:
+            keep = min(pins)
+        if keep > first_index:
+            self._host.drop_log(keep)
+
+    def _may_grow(self) -> bool:
+        """Whether the log may stay as long as it is for the sake of a follower."""
+        size_bytes = self._disk.size_bytes
+        if size_bytes < PINNED_FACTOR * self._log_bytes_max:
+            return True
+        wanted_bytes = PINNED_FACTOR * max(self._snapshot_bytes, PINNED_BYTES_MIN)
+        return size_bytes < min(wanted_bytes, self._disk.bytes_free() // 2)
+
+    def _begin_sending(self, member_id: MemberId) -> None:
+        with self._lock:
+            term = self._term
+        if not term:
+            return
+        now_s = time.monotonic()
+        try:
+            position = self._host.position_for(member_id, self._saved_index)
+            reader = (
+                witness.position_reader(position) if position else self._machine.open_snapshot()
+            )
+        except (OSError, StateError) as error:
+            log.error("a snapshot can't be sent to=%s: %s", member_id, error)
+            with self._lock:
+                self._begun_s[member_id] = now_s
+                if self._term == term:
+                    self._wanted.add(member_id)
+            return
+        outgoing = _Outgoing(member_id, reader, secrets.randbits(63), now_s, now_s, now_s)
+        with self._lock:
+            if self._term != term or member_id in self._outgoing:
+                self._over.append(outgoing)
+                return
+            self._outgoing[member_id] = outgoing
+            self._begun_s[member_id] = now_s
+            self._snapshot_bytes = reader.size_bytes
+        index = reader.index
+        log.info("sending a snapshot to=%s index=%d bytes=%d", member_id, index, reader.size_bytes)
+        self._send(outgoing, term)
+
+    def _resend_late(self) -> None:
+        now_s = time.monotonic()
+        with self._lock:
+            outgoing = list(self._outgoing.values())
+            silent = [o.member_id for o in outgoing if o.heard_s < now_s - SILENCE_S]
+            late = [o.member_id for o in outgoing if o.sent_s < now_s - RESEND_S]
+            self._over += [self._outgoing.pop(member_id) for member_id in silent]
+        for member_id in silent:
+            log.warning("snapshot given up: no answer comes from member=%s", member_id)
+            self._host.snapshot_ended(member_id, None)
+        for member_id in late:
+            self.resend(member_id)
+
+    def _install_received(self) -> None:
+        with self._lock:
+            incoming = self._incoming
+            if incoming is None or not incoming.is_whole:
+                return
+        try:
+            snapshot = incoming.writer.finish()
+        except (OSError, StateError) as error:
+            self._refuse(incoming, error)
+            return
+        with self._saving:
+            installed = self._host.install(snapshot, incoming.writer.install)
+            if installed:
+                self._saved_index = snapshot.index
+        if installed:
+            log.info("installed a snapshot index=%d", snapshot.index)
+        incoming.writer.abort()
+        with self._lock:
+            self._incoming = None
+        self._host.answer_chunk(
+            incoming.last_chunk, incoming.writer.received_bytes, SnapshotOutcome.INSTALLED
+        )

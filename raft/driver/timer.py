@@ -1,0 +1,105 @@
+"""The thread ``raft-timer``: what happens as time passes.
+
+The core counts time in ticks of 10 ms, and decides by them when to send heartbeats and when to
+stand for election. This thread hands it the ticks, several at a time while nothing goes on, and sees
+to everything else that becomes due by itself.
+
+Rule: it waits for nothing but the clock. If the loop is stuck, no answers of the others are heard,
+and a leader steps down here.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from functools import partial
+from typing import Final
+
+from raft.core.config import TICK_S
+from raft.core.messages import Room
+from raft.core.ready import Role
+from raft.driver.driver import Driver
+from raft.driver.leader_eligibility import Fitness
+
+log = logging.getLogger(__name__)
+
+# While nothing goes on, the core gets its ticks as often as this in a heartbeat interval.
+CALM_TICKS_PER_HEARTBEAT: Final = 20
+
+
+class Ticker:
+    """Hands out the ticks."""
+
+    def __init__(self, driver: Driver, fitness: Fitness) -> None:
+        self._driver = driver
+        self._core = driver.core
+        self._fitness = fitness
+        # The thread sleeps for this long while nothing goes on.
+        self._calm_s = max(TICK_S, driver.config.heartbeat_interval_s / CALM_TICKS_PER_HEARTBEAT)
+        self._next_clock_s = 0.0  # when the others are told the time again
+        self._clock_is_wrong = False  # as was logged
+
+    def run(self) -> None:
+        """Until the node stops."""
+        driver = self._driver
+        ticks_max = self._core.config.heartbeat_ticks
+        last_s = time.monotonic()
+        while not driver.stopping:
+            with driver.lock:
+                leader_id = self._core.leader_id
+                driver.leader_changed.wait(self._calm_s if self._is_calm_locked() else TICK_S)
+                if self._core.leader_id != leader_id:
+                    last_s = time.monotonic()  # the time before counts for nothing that begins now
+            driver.loop.relieve()
+            now_s = time.monotonic()
+            # If the process stood still (SIGSTOP, a machine that slept), that counts as one
+            # heartbeat interval at most: messages of the others may wait in the sockets, and are to
+            # be read first.
+            ticks = min(int((now_s - last_s) / TICK_S), ticks_max)
+            last_s = now_s if ticks == ticks_max else last_s + ticks * TICK_S
+            if ticks:
+                with driver.changing:
+                    self._tick_locked(ticks, now_s)
+
+    def _is_calm_locked(self) -> bool:
+        """Whether there is a leader, and nobody waits for anything."""
+        driver, core = self._driver, self._core
+        is_led = core.leader_id is not None and core.leadership.heir is None
+        return is_led and driver.callers.is_empty
+
+    def _tick_locked(self, ticks: int, now_s: float) -> None:
+        driver, core = self._driver, self._core
+        core.check_invariants()
+        # A follower whose own disk is slow has no reason to doubt its leader: the thread that
+        # writes is the one that would read what the leader has sent.
+        if core.role is Role.LEADER or not core.is_writing:
+            for _ in range(ticks):
+                core.tick()
+        if driver.lease.just_ended():
+            driver.leader_changed.notify_all()
+        self._fitness.tick_locked(ticks)
+        driver.pieces.forget_old(now_s)
+        driver.follow_locked()
+        driver.callers.tick(ticks, now_s)
+        self._tell_time_locked(now_s)
+        # A removed member keeps its link until it has heard of that, and is gone.
+        needed = {core.leader_id, *core.leadership.progress, *driver.links.connected}
+        driver.calls.extend(driver.links.end_others(core.membership, needed))
+        # The system may have had no thread left for a link when it was made.
+        driver.calls.extend(link.start for link in driver.links.values() if not link.has_begun)
+        driver.calls.extend(partial(log.warning, "%s", text) for text in core.take_notices())
+
+    def _tell_time_locked(self, now_s: float) -> None:
+        """Tell the others the time, as often as heartbeats, and when the wall clock was set."""
+        driver, clock = self._driver, self._driver.cluster_clock
+        if now_s < self._next_clock_s and not clock.has_jumped():
+            return
+        self._next_clock_s = now_s + driver.config.heartbeat_interval_s
+        driver.tell_time_locked(driver.links)
+        if driver.callers.room is not Room.PLENTY and self._core.role is Role.LEADER:
+            driver.callers.tell_room()
+        trouble = driver.clock_trouble
+        if bool(trouble) != self._clock_is_wrong:
+            self._clock_is_wrong = bool(trouble)
+            text = trouble or "this machine's clock agrees with the other members' again"
+            driver.calls.append(partial(log.warning, "%s", text))

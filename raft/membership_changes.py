@@ -1,0 +1,227 @@
+"""How a ``Replica`` lets nodes in and takes them out.
+
+Only the leader can. Another node asks it by a question (``raft/transport/admin_requests.py``), which needs the
+cluster's secret. The question is a JSON array: the cluster, the change, its argument. So is the
+answer: empty, or the name of an error and its text.
+
+A question is answered on its own thread, ``greet-peer``.
+"""
+
+from __future__ import annotations
+
+import json
+import ssl
+import time
+from typing import Final
+
+from raft.core.config import TICK_S
+from raft.core.errors import (
+    BusyError,
+    NoLeaderError,
+    NoSpaceError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    RaftError,
+)
+from raft.core.membership import Member, MemberId, Membership
+from raft.core.version import PARTS_PROTOCOL, PROTOCOL, VERSION
+from raft.node import RaftNode
+from raft.transport.admin_requests import ask
+from raft.transport.frames import FrameError, Hello
+from raft.transport.links import REFUSED
+from raft.transport.peer_auth import StrangerError, Trust
+from raft.util.json_input import parse_json
+
+# Stands for whoever listens at an address. It must differ from ``NO_CLUSTER``: a handshake that is
+# addressed to that one entitles its caller to a question.
+UNKNOWN_ID: Final = "f" * 16
+_ROLE: Final = '["role"]'
+_ERRORS: Final = {
+    kind.__name__: kind for kind in (BusyError, NoSpaceError, OutcomeUnknownError, ValueError)
+}
+
+
+def parse_address(address: str) -> tuple[str, int]:
+    """The host and the port. Raises ValueError."""
+    host, _, port = address.rpartition(":")
+    if not (host and port.isascii() and port.isdigit() and 0 < int(port) < 65536):
+        raise ValueError(f"{address!r} is no address: write host:port, such as 10.0.0.1:7001")
+    return host.strip("[]"), int(port)
+
+
+def role_answer(*, is_witness: bool) -> bytes:
+    """What a node says when a leader asks it ``_ROLE``, before it lets that node in."""
+    return b'"witness"' if is_witness else b'"full"'
+
+
+class Members:
+    """Changes the members, at any node."""
+
+    def __init__(self, node: RaftNode, trust: Trust, *, forward: bool = True) -> None:
+        """Without ``forward``, ``change`` raises on a follower instead of asking the leader."""
+        self._node = node
+        self._forward = forward
+        self._trust = trust
+        self._changes = {"add": self._add, "remove": self._remove}
+        # As long as a write may wait.
+        self._patience_s = 2 * node.config.election_timeout_max_s
+
+    def change(self, what: str, argument: str) -> None:
+        """Have the leader "add" an address, or "remove" a name. Raises RaftError or ValueError."""
+        node = self._node
+        if not self._forward:
+            self._changes[what](argument)
+            return
+        node.wait_for_leader(self._patience_s)
+        try:
+            self._changes[what](argument)
+        except NotLeaderError as error:
+            if node.driver.links.program_of(error.leader.member_id).protocol < PARTS_PROTOCOL:
+                raise
+            self._ask(error.leader, json.dumps([node.identity.cluster_id, what, argument]))
+
+    def _ask(self, leader: Member, question: str) -> None:
+        node = self._node
+        try:
+            answer = ask(
+                *(node.identity, node.boot_id, node.config.program),
+                *((leader.host, leader.peer_port), question, self._trust),
+                timeout_s=5 * self._patience_s,
+            )
+            failure = parse_json(answer)
+        except ConnectionRefusedError as error:
+            raise NoLeaderError(f"the leader {leader.node_id} has ended; try again") from error
+        except StrangerError as error:  # while the secret is being changed
+            raise NotLeaderError(leader) from error
+        except (OSError, FrameError, ValueError) as error:
+            text = f"the leader {leader.node_id} did not answer ({error}); it is safe to ask again"
+            raise OutcomeUnknownError(text) from error
+        if failure:
+            name, text = failure
+            raise _ERRORS.get(name, NoLeaderError)(text)
+
+    def answer(self, question: bytes) -> bytes:
+        """Do what another node asks for."""
+        try:
+            match parse_json(question):
+                case ["role"]:
+                    return role_answer(is_witness=self._node.disk.is_witness)
+                case [self._node.identity.cluster_id, "add" | "remove" as what, str(argument)]:
+                    self._changes[what](argument)
+                case _:
+                    raise NoLeaderError("a node of another cluster is at the leader's address")
+        except (RaftError, ValueError) as error:
+            return json.dumps([type(error).__name__, str(error)]).encode()
+        return b"[]"
+
+    # ---- On the leader ----
+
+    def _settled(self) -> Membership:
+        """The members, as soon as they may change. A newcomer gets its vote by a change of its own."""
+        node, until_s = self._node, time.monotonic() + self._patience_s
+        while True:
+            node.wait_until_applied()
+            try:
+                return node.settled_membership()
+            except BusyError:
+                if time.monotonic() > until_s:
+                    raise
+                time.sleep(TICK_S)
+
+    def _commit(self, member_id: str, newcomer: Member | None) -> None:
+        """Add the newcomer, which has this id; with None, remove the member that has it."""
+        while True:
+            members = self._settled()
+            if newcomer is None:
+                objection = members.objection_to_leaving(member_id)
+                changed = members.without_member(member_id)
+            elif members.get(member_id) is not None:
+                return  # somebody else has just added it
+            else:
+                objection, changed = members.objection_to(newcomer), members.with_member(newcomer)
+            if objection:
+                raise ValueError(objection)
+            try:
+                return self._node.change_members(members, changed)
+            except BusyError:
+                if self._node.membership is members:
+                    raise
+
+    def _add(self, address: str) -> None:
+        """Return when it votes: until then, the cluster does not bear the failures that people count on."""
+        member_id, until_s = self._let_in(address), time.monotonic() + self._patience_s
+        while not self._settled().is_voter(member_id) and time.monotonic() < until_s:
+            link = self._node.driver.links.get(member_id)
+            if link is not None and (refusal := link.last_error).startswith(REFUSED):
+                self._commit(member_id, None)
+                raise ValueError(
+                    f"{address} is not let in, but {refusal}. If it has founded a cluster by mistake, "
+                    "start it with an empty directory, and without found=True"
+                )
+            time.sleep(TICK_S)
+
+    def _let_in(self, address: str) -> MemberId:
+        node = self._node
+        host, port = parse_address(address)
+        members = self._settled().members
+        known = next((m for m in members if (m.host, m.peer_port) == (host, port)), None)
+        if known is not None and node.peers.is_alive(known.member_id):
+            return known.member_id
+        hello = self._who_listens(Member(UNKNOWN_ID, address, host, port, port, voter=False))
+        if known is not None and known.member_id == hello.sender:
+            return known.member_id
+        # The members may agree on this version's protocol at any moment.
+        if hello.program.protocol < PROTOCOL:
+            raise ValueError(f"the node at {address} is too old: start it with version {VERSION}")
+        if (moved := node.membership.get(hello.sender)) is not None:
+            raise ValueError(
+                f"the node at {address} is a member already, at {moved.host}:{moved.peer_port}: "
+                "start it there, or with an empty directory"
+            )
+        is_witness = self._is_witness(host, port)
+        if is_witness and node.driver.machine.protocol < PROTOCOL:
+            raise BusyError(f"a witness can be added once all members run version {VERSION}")
+        if known is not None:
+            self._commit(known.member_id, None)
+        newcomer = Member(
+            hello.sender, hello.node_id, host, port, port, voter=False, witness=is_witness
+        )
+        self._commit(newcomer.member_id, newcomer)
+        return newcomer.member_id
+
+    def _is_witness(self, host: str, port: int) -> bool:
+        """What the node there says. Raises BusyError, or ValueError if it is not for this cluster."""
+        node = self._node
+        try:
+            answer = ask(
+                *(node.identity, node.boot_id, node.config.program),
+                *((host, port), _ROLE, self._trust),
+                timeout_s=self._patience_s,
+            )
+        except StrangerError as error:
+            raise ValueError(f"the node at {host}:{port} is not let in: {error}") from error
+        except (OSError, FrameError) as error:
+            raise BusyError(f"the node at {host}:{port} did not answer ({error})") from error
+        return answer == role_answer(is_witness=True)
+
+    def _who_listens(self, there: Member) -> Hello:
+        """Raises BusyError, or ValueError if that node is not for this cluster."""
+        it = f"the node at {there.node_id}"
+        try:
+            answer = self._node.peers.who_listens(there)
+        except ConnectionRefusedError as error:
+            raise BusyError(f"no node answers at {there.node_id}: start it first") from error
+        except (StrangerError, ssl.SSLCertVerificationError) as error:
+            raise ValueError(f"{it} is not let in: {error}") from error
+        except (OSError, FrameError) as error:
+            raise BusyError(
+                f"no node answers at {there.node_id} ({error}): see that it runs, and has the same "
+                "secret and TLS as the members"
+            ) from error
+        if not isinstance(answer, Hello):
+            raise BusyError(f"{it} does not say who it is; try again")
+        return answer
+
+    def _remove(self, name: str) -> None:
+        members = self._settled().members
+        self._commit(next((m.member_id for m in members if m.node_id == name), name), None)

@@ -1,0 +1,1 @@
+"""Pending proposals and reads, from their submission to their callback."""

@@ -1,0 +1,123 @@
+"""Linearizable reads (thesis 6.4).
+
+A read must see every write that was answered before it began. The leader has them all, but it may
+have been deposed without knowing it: then another leader has answered newer writes. There are two
+ways out.
+
+**Read rounds**, the default. The leader notes its commit index as the *read index*, and begins a
+round of heartbeats. If a majority answers it, no other leader was elected before the round began. So
+the read is right once the state machine has applied the read index. Reads that arrive during a round
+share the next one.
+
+**The lease** (``Lease``), if clocks can be trusted to run at nearly the same rate. A follower that
+answered a heartbeat votes for nobody for an election timeout. So a round that a majority has
+answered keeps other leaders away until then, and the leader can answer reads at once.
+
+A follower asks the leader for the read index (``raft/requests/follower_reads.py``). Whatever a read waits for,
+it waits in one list, ``Reads``. Rounds and questions know no reads, only their own numbers.
+
+No I/O. The lease gets its clock as a parameter.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from raft.core.leadership import Leadership
+from raft.requests.pending import Pending
+
+
+class Reads:
+    """All reads under way. Each is taken out once, and ends then. No lock of its own: the node's."""
+
+    def __init__(self) -> None:
+        self.waiting: list[Pending] = []
+        # What ``take_due`` has found nothing more for. A new ticket changes nothing about that: on a
+        # leader it is a round that is yet to begin, and a follower has no confirmed round.
+        self._looked_at: tuple[int, int] | None = None
+
+    def add(self, reader: Pending) -> None:
+        """This one waits until its ``ticket`` is confirmed, and its ``last`` index applied."""
+        self.waiting.append(reader)
+        if not reader.ticket:
+            self._looked_at = None
+
+    def take(self, is_meant: Callable[[Pending], bool] = lambda _: True) -> list[Pending]:
+        """Take these out."""
+        taken = [reader for reader in self.waiting if is_meant(reader)]
+        if taken:
+            self.waiting = [reader for reader in self.waiting if not is_meant(reader)]
+            self._looked_at = None
+        return taken
+
+    def take_due(self, confirmed_round: int, applied_index: int) -> list[Pending]:
+        """Those that may read now."""
+        if self._looked_at == (confirmed_round, applied_index):
+            return []
+        due = self.take(lambda each: each.ticket <= confirmed_round and each.last <= applied_index)
+        self._looked_at = confirmed_round, applied_index
+        return due
+
+
+class Lease:
+    """The time for which this leader may answer reads without a round (thesis 6.4.1).
+
+    It runs from the begin of a round that a majority has answered, not from the answers.
+
+    After the death of a leader its followers elect another one at once, without waiting for the
+    timeout. So the old lease may still run. A new leader therefore answers nothing until it must
+    have run out.
+
+    The driver calls this with its lock held. If leases are not enabled, none is ever valid.
+    """
+
+    # A share of the minimum election timeout. The rest is for clocks that run at different rates.
+    FRACTION = 0.8
+
+    def __init__(
+        self, enabled: bool, election_timeout_min_s: float, clock: Callable[[], float]
+    ) -> None:
+        self.is_enabled = enabled
+        self._election_timeout_min_s = election_timeout_min_s
+        self._clock = clock
+        self._noted_round = 0  # the newest that was added to _started
+        self._started: deque[tuple[int, float]] = deque()  # unconfirmed: round, its begin
+        self._valid_until_s = 0.0
+        self._wait_until_s = 0.0
+
+    def begin(self) -> None:
+        """This node has just become the leader."""
+        self._started.clear()
+        self._noted_round = 0
+        self._valid_until_s = 0.0
+        if self.is_enabled:
+            self._wait_until_s = self._clock() + self._election_timeout_min_s
+
+    def follow(self, leadership: Leadership) -> None:
+        """Note a round that has begun, before its messages leave, and those that are confirmed."""
+        if not self.is_enabled or not leadership.term:
+            self._valid_until_s = 0.0
+            return
+        if self._noted_round < leadership.round:
+            self._noted_round = leadership.round
+            self._started.append((leadership.round, self._clock()))
+        confirmed = leadership.confirmed_round
+        while self._started and self._started[0][0] <= confirmed:
+            _, began_s = self._started.popleft()
+            self._valid_until_s = began_s + self._election_timeout_min_s * self.FRACTION
+
+    def is_valid(self) -> bool:
+        """Whether this leader may answer a read by itself now."""
+        return self.is_enabled and self._clock() < self._valid_until_s
+
+    def must_wait(self) -> bool:
+        """Whether the last leader's lease may still run."""
+        return self.is_enabled and self._clock() < self._wait_until_s
+
+    def just_ended(self) -> bool:
+        """True once, when the wait for the old lease is over."""
+        if self._wait_until_s == 0.0 or self.must_wait():
+            return False
+        self._wait_until_s = 0.0
+        return True

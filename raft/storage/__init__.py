@@ -1,0 +1,1 @@
+"""The write-ahead log on disk: its format, index, recovery and archive."""

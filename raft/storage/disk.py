@@ -1,0 +1,217 @@
+"""Calls that change a disk, and its free space.
+
+File systems differ more than their manuals say. If one lacks a call that only makes things faster
+or safer, this module does without it and the log says so. A disk that has no room is told apart
+from one that fails: the first can be helped while the node waits.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import resource
+import sys
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from raft.util.libc import IS_LINUX, durable_write, file_system_type
+
+log = logging.getLogger(__name__)
+
+# A system call that this kernel, this file system or a filter of system calls does not allow.
+NOT_SUPPORTED: Final = frozenset(
+    {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.ENOTTY, errno.EOPNOTSUPP, errno.EPERM}
+)
+_F_FULLFSYNC: Final = 51  # a command of macOS' fcntl(2)
+# What makes the log durable, for people.
+SYNC_NAME: Final = "fdatasync" if IS_LINUX else "F_FULLFSYNC"
+
+# Errors of a disk that takes no more. A person can mend each of them while the node waits.
+DISK_FAULTS: Final = {
+    errno.ENOSPC: "the disk is full",
+    errno.EDQUOT: "the disk quota is used up",
+    errno.EROFS: "the file system is read-only",
+    errno.EFBIG: "the limit of a file's size is reached (ulimit -f)",
+    errno.EMFILE: "the limit of open files is reached (ulimit -n)",
+    errno.ENFILE: "the system has no more open files to give (sysctl fs.file-max)",
+}
+
+
+# File systems (statfs(2)) whose sources show that a write with RWF_DSYNC is synced. Others take the
+# flag and sync nothing: FUSE with direct I/O, 9p without a cache, SMB without an oplock. An overlay
+# is as good as what lies below it, which nobody tells.
+_HEED_DSYNC: Final = frozenset(
+    {
+        0xEF53,  # ext4
+        0x58465342,  # XFS
+        0x9123683E,  # Btrfs
+        0xF2F52010,  # F2FS
+        0x2FC12FC1,  # ZFS
+        0x01021994,  # tmpfs, which has nothing to sync
+    }
+)
+
+
+class DiskRefusesError(OSError):
+    """The disk took no more, for one of DISK_FAULTS; nothing was synced, so nothing is in doubt."""
+
+
+class RefusalsToldApart:
+    """Turns the OSErrors of DISK_FAULTS into DiskRefusesError, within a ``with``."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, OSError) and error.errno in DISK_FAULTS:
+            raise DiskRefusesError(error.errno, error.strerror) from error
+
+
+refusals_told_apart: Final = RefusalsToldApart()  # it has no state: one serves all
+
+
+# ---- Changing a disk ---------------------------------------------------------------------------
+
+
+def sync(fd: int) -> None:
+    """Make a file durable, or the names in a directory. Raises OSError."""
+    if not IS_LINUX:  # fsync of macOS leaves it in the drive's own memory
+        try:
+            fcntl.fcntl(fd, _F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in NOT_SUPPORTED:
+                raise
+    os.fsync(fd)
+
+
+@dataclass(frozen=True, slots=True)
+class Disk:
+    """The calls that change the disk, so that a test can watch them or make them fail."""
+
+    pwrite: Callable[[int, bytes, int], int] = os.pwrite
+    fdatasync: Callable[[int], None] = os.fdatasync if IS_LINUX else sync
+    fsync: Callable[[int], None] = sync  # for directories, and for a file that was cut
+    ftruncate: Callable[[int, int], None] = os.ftruncate
+    rename: Callable[[Path, Path], None] = os.rename
+    unlink: Callable[[Path], None] = os.unlink
+    # pwrite and fdatasync in one call; None: there is no such call, so make the two.
+    pwrite_durably: Callable[[int, bytes, int], int] | None = None
+
+
+def system_disk(directory: Path) -> Disk:
+    """The disk that holds the directory, which need not exist yet."""
+    if not IS_LINUX or file_system_type(str(_existing(directory))) not in _HEED_DSYNC:
+        return Disk()
+    if not hasattr(os, "RWF_DSYNC"):  # as the Pythons of conda-forge and uv
+        return Disk(pwrite_durably=durable_write())
+
+    # Linux can write and sync in one call. After each system call a thread has to queue for
+    # Python's interpreter lock, and under load that takes longer than the disk.
+    def pwrite_durably(fd: int, data: bytes, offset: int) -> int:
+        return os.pwritev(fd, [data], offset, os.RWF_DSYNC)
+
+    return Disk(pwrite_durably=pwrite_durably)
+
+
+def write_all(pwrite: Callable[[int, bytes, int], int], fd: int, data: bytes, offset: int) -> None:
+    """Write all of ``data``, in one call if the disk takes it. Raises DiskRefusesError, OSError."""
+    with refusals_told_apart:
+        written = pwrite(fd, data, offset)
+        while written < len(data):  # the disk may be full, which the next call will tell
+            written += pwrite(fd, data[written:], offset + written)
+
+
+def create(path: Path) -> BinaryIO:
+    """A new file that only its owner may read, in place of whatever is there.
+
+    Somebody else may have put a link there, if others can write to the directory. It is removed, and
+    not followed. Raises OSError.
+    """
+    path.unlink(missing_ok=True)
+    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
+def write_new(path: Path, pieces: Iterable[bytes]) -> None:
+    """``create`` a file with this content, and make the content durable. Raises OSError."""
+    with create(path) as file:
+        file.writelines(pieces)
+        file.flush()
+        sync(file.fileno())
+
+
+def sync_directory(directory: Path, fsync: Callable[[int], None] = sync) -> None:
+    """Make the directory's names durable after one was created, renamed or removed.
+
+    To sync a file saves its content, not its name: after a power failure the file could be missing.
+    Shared folders of virtual machines, and some network disks, can't sync a directory.
+    """
+    OpenDirectory(directory).sync(fsync)
+
+
+class OpenDirectory:
+    """A directory whose names can be synced even when no more files can be opened.
+
+    It closes when nobody uses it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+
+    def __del__(self) -> None:
+        if hasattr(self, "_fd"):
+            os.close(self._fd)
+
+    def sync(self, fsync: Callable[[int], None] = sync) -> None:
+        """See ``sync_directory``."""
+        try:
+            fsync(self._fd)
+        except OSError as error:
+            if error.errno not in NOT_SUPPORTED:
+                raise
+            log_once(
+                logging.WARNING,
+                f"the file system can't sync directories ({error.strerror}): a power failure may lose "
+                "whole files, and with them this node's data; better keep it on a disk of this machine",
+            )
+
+
+@cache
+def log_once(level: int, text: str) -> None:
+    """Log this, unless this process has logged it before: a file system does not change."""
+    log.log(level, "%s", text)
+
+
+# ---- Looking at a disk -------------------------------------------------------------------------
+
+
+def file_bytes_max() -> int:
+    """How large this process may make a file (``ulimit -f``)."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    return sys.maxsize if limit == resource.RLIM_INFINITY else limit
+
+
+def bytes_total(directory: Path) -> int:
+    """The most that this process could ever keep in the directory, which need not exist yet."""
+    status = os.statvfs(_existing(directory))
+    # The limit of a file's size counts too, because a node may keep most of its data in one file.
+    return min(status.f_blocks * status.f_frsize, file_bytes_max())
+
+
+def _existing(directory: Path) -> Path:
+    """The directory, or the nearest one above it that exists."""
+    return next(path for path in (directory, *directory.absolute().parents) if path.exists())
+
+
+def is_gone(path: Path, opened: os.stat_result) -> bool:
+    """Whether ``path`` no longer leads to the file that was opened there."""
+    try:
+        return not os.path.samestat(path.stat(), opened)
+    except OSError as error:
+        # ESTALE: another host has removed it from a network disk that both use.
+        return error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)

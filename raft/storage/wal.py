@@ -1,0 +1,531 @@
+"""The log on disk: append-only segment files.
+
+Rule 1: ``append`` returns only when its whole batch is on the disk: one write, one sync.
+Rule 2: after a failed write or sync nothing is appended any more. The kernel may have marked the
+pages as clean although they never reached the disk, so a second sync would succeed and save
+nothing. Only a restart finds out what is there.
+Rule 3: bytes that were written are never changed. If an entry's index is in the log already, the
+new entry replaces the old one and everything after it. So the later one of two records counts.
+Rule 4: behind the last record a file holds nothing but zeros. They mark its clean end.
+Rule 5: entries leave the log at its front in whole segments, the oldest first (``drop_before``), or
+all at once (``reset``). If a crash interrupts that, the files that are left are still a whole log.
+With ``keep_dropped`` the segments of ``drop_before`` only get another name, for programs that want
+to read the past.
+
+A data directory, and what is in its files (integers big-endian, numbers in names hexadecimal):
+
+    identity.json                       whose directory it is, and whether that is a witness
+    lock                                flock'ed by the process that uses it, and holds its pid
+    log-<sequence>-<first index>.seg    a segment: file header, record, record, ..., zeros
+    log-....seg.torn                    the last torn tail that was cut from this segment
+    log-<sequence>-<first>-<end>.kept   a segment that has left the log, and is kept: its
+                                        entries from the first to before the end
+    record                              header (length, kind, two CRC32), payload: one batch;
+                                        the header never crosses a sector's border
+    payload                             the hard state, if it changed; ``raft/core/entries.py``
+
+One thread at a time appends, saves the identity or closes: the one that holds the core's Ready. Any
+thread reads. Read on in ``raft/storage/wal_recovery.py`` (opening) and ``raft/storage/wal_format.py`` (bytes).
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import struct
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from zlib import crc32
+
+from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState, encode_entries
+from raft.core.membership import Identity, Membership
+from raft.storage.disk import (
+    NOT_SUPPORTED,
+    SYNC_NAME,
+    Disk,
+    DiskRefusesError,
+    OpenDirectory,
+    bytes_total,
+    is_gone,
+    log_once,
+    refusals_told_apart,
+    sync_directory,
+    system_disk,
+    write_all,
+)
+from raft.storage.wal_format import (
+    RECORD_BYTES_MAX,
+    RECORD_HEADER_BYTES,
+    SEGMENT_HEADER_BYTES,
+    DataDirLockedError,
+    RoleError,
+    SegmentHeader,
+    decode_identity,
+    decode_payload,
+    decode_record_header,
+    encode_identity,
+    encode_record,
+    encode_segment_header,
+    identity_fields,
+    is_of_witness,
+    kept_path,
+    record_start,
+    unreadable,
+)
+from raft.storage.wal_recovery import Recovery, Segment, copy_of_torn
+
+# A write that reaches beyond the file's zeros adds new ones, up to a multiple of this. Writing over
+# zeros leaves the file's length as it is, so a sync has no use for the file system's journal, which
+# would cost more than the data. etcd does the same (wal/wal.go, preallocation).
+_ZEROS_BYTES = 256 << 10
+# A reader has to take in whole records, however few entries it wants. So a longer batch becomes
+# several.
+_BATCH_BYTES_MAX = 4 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Recovered:
+    """The content of the log when it was opened."""
+
+    hard_state: HardState
+    first_index: int
+    base_term: int  # of the entry before first_index; 0 if there never was one
+    last_index: int  # first_index - 1 if the log is empty
+    term_runs: tuple[tuple[int, int], ...]  # (first index, term) of each run of equal terms
+    memberships: tuple[tuple[int, Membership], ...]  # every MEMBERSHIP entry in it, by index
+    tail: tuple[Entry, ...]  # the last entries, up to last_index, at most tail_bytes_max of them
+
+
+class ReplicationLog:
+    """The durable log of one member. Opening it locks the directory and recovers what it holds."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        fsync: bool = True,
+        segment_bytes_max: int = 64 << 20,
+        tail_bytes_max: int = 16 << 20,
+        keep_dropped: bool = False,
+        is_witness: bool = False,
+        disk: Disk | None = None,
+    ) -> None:
+        """``fsync=False`` trusts the power supply: nothing waits for the disk.
+
+        A segment exceeds ``segment_bytes_max`` only if a single batch does. Raises DataDirError or
+        OSError.
+        """
+        self._directory = directory
+        self._segment_bytes_max = segment_bytes_max
+        self._keep_dropped = keep_dropped
+        self.is_witness = is_witness
+        self._disk = disk or system_disk(directory)
+        if not fsync:
+            self._disk = replace(
+                self._disk, fdatasync=lambda _fd: None, fsync=lambda _fd: None, pwrite_durably=None
+            )
+        else:
+            way = "RWF_DSYNC" if self._disk.pwrite_durably else SYNC_NAME
+            log_once(logging.INFO, f"writes to the log in {directory} are synced by {way}")
+        # Set while the disk is being changed, and for good if that fails (Rule 2).
+        self._broken = False
+        # By sequence, in their order. Any thread may look; records are appended to the last.
+        self._segments: dict[int, Segment] = {}
+
+        self._make_directory(directory)
+        self._opened_directory = OpenDirectory(directory)
+        self._lock_fd = self._lock_directory()
+        try:
+            self.identity = self._load_identity()
+            found = Recovery(directory, self._disk, self.identity)
+            self._index = found.index
+            self._segments, self._last_sequence = found.segments, found.last_sequence
+            if not self._segments:
+                # Before an identity is saved: an identity without a log means that the log was
+                # lost.
+                self._create_segment(1, base_term=0)
+            self._sync_directory()  # a crash may have come just before the last sync
+            self._remove(found.hidden, {})
+            self.recovered = Recovered(
+                self._index.hard_state,
+                self._index.first,
+                self._index.base_term,
+                self._index.last,
+                tuple(self._index.term_runs),
+                tuple(found.memberships),
+                self._read_tail(tail_bytes_max),
+            )
+        except BaseException:
+            self.close()
+            raise
+
+    def _make_directory(self, directory: Path) -> None:
+        if not directory.is_dir():
+            self._make_directory(directory.parent)
+            directory.mkdir(exist_ok=True)
+            sync_directory(directory.parent, self._disk.fsync)
+
+    def _lock_directory(self) -> int:
+        """Take the lock. The kernel gives it back when this process ends, for whatever reason."""
+        fd = os.open(self._directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+        except BlockingIOError as error:
+            pid = os.pread(fd, 32, 0).decode(errors="replace").strip() or "unknown"
+            os.close(fd)
+            raise DataDirLockedError(
+                f"{self._directory} is used by another process (pid {pid}). Stop it first, or give "
+                "this node a data directory of its own."
+            ) from error
+        return fd
+
+    def _load_identity(self) -> Identity | None:
+        path = self._directory / "identity.json"
+        try:
+            data = path.read_bytes()
+        except FileNotFoundError:
+            return None
+        identity = decode_identity(path, data)
+        if is_of_witness(data) != self.is_witness:
+            raise RoleError(self._directory, is_witness=not self.is_witness)
+        return identity
+
+    def _read_tail(self, bytes_max: int) -> tuple[Entry, ...]:
+        """The last entries, at most ``bytes_max`` of them."""
+        if self.last_index < self.first_index or bytes_max == 0:
+            return ()
+        start = self._index.tail_start(bytes_max)
+        entries = self.read(start, self.last_index, sys.maxsize)
+        total_bytes = 0
+        for count, entry in enumerate(reversed(entries)):
+            total_bytes += ENTRY_OVERHEAD_BYTES + len(entry.data)
+            if total_bytes > bytes_max:
+                return tuple(entries[len(entries) - count :])
+        return tuple(entries)
+
+    # ---- One thread at a time: entries ---------------------------------------------------------
+
+    @property
+    def hard_state(self) -> HardState:
+        """The one on the disk."""
+        return self._index.hard_state
+
+    def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
+        """Make a new hard state (None: unchanged) and entries durable, with one write and one sync.
+
+        (A very long batch takes several.) The entries' indexes are consecutive, and leave no gap
+        after the log's last.
+
+        Raises DiskRefusesError: the same may be appended again, and is then written anew from its
+        beginning. Any other OSError is fatal to the node: only a restart finds out what is on
+        the disk.
+        """
+        if hard_state is None and not entries:
+            return
+        assert self.identity is not None, "a log belongs to a member before it says anything"
+        flaw = self._index.flaw(hard_state or self._index.hard_state, entries)
+        assert flaw is None, flaw
+        begin = size_bytes = 0
+        try:
+            self._cut_refused()
+            for end, entry in enumerate(entries):
+                entry_bytes = ENTRY_OVERHEAD_BYTES + len(entry.data)
+                size_bytes += entry_bytes
+                if size_bytes > _BATCH_BYTES_MAX and end > begin:
+                    self._append_record(hard_state, entries[begin:end])
+                    hard_state, begin, size_bytes = None, end, entry_bytes
+            self._append_record(hard_state, entries[begin:])
+        except DiskRefusesError:
+            self._broken = False
+            self._last_segment.was_refused = True
+            raise
+
+    def _cut_refused(self) -> None:
+        """Remove what a refused write left behind the last record.
+
+        The next attempt may write less, or to another segment. Then the rest would stay, and look
+        like damage after a restart.
+        """
+        last = self._last_segment
+        if not last.was_refused:
+            return
+        self._begin_change()
+        with refusals_told_apart:
+            self._disk.ftruncate(last.fd, last.records_end)
+            self._disk.fsync(last.fd)
+        last.size_bytes = last.records_end
+        last.was_refused = self._broken = False
+
+    def _append_record(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
+        data = encode_entries(entries)
+        self._begin_change()
+        first = entries[0].index if entries else self.last_index + 1
+        last = self._last_segment
+        size_bytes = record_start(last.records_end) + RECORD_HEADER_BYTES + len(data)
+        is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
+        # A segment holds no entry before its first. That can happen even if it is empty: its first
+        # record may have been refused, and what replaces it may begin further back.
+        if first < last.first_index or is_full:
+            last = self._create_segment(first, self.term_at(first - 1))
+        # The whole batch is one record. With several in one write, a crash could leave a later one
+        # whole and an earlier one not, and damage looks just like that.
+        record = encode_record(hard_state, data)
+        assert len(record) <= RECORD_BYTES_MAX, f"a batch of {len(record)} bytes"
+        offset = record_start(last.records_end)
+        end, size_bytes = offset + len(record), last.size_bytes
+        if end > size_bytes:
+            size_bytes = max(end, min(end + -end % _ZEROS_BYTES, self._segment_bytes_max))
+            record += bytes(size_bytes - end)
+        self._write_durably(last.fd, record, offset)
+        self._broken = False
+
+        last.records_end, last.size_bytes = end, size_bytes
+        hard_state = hard_state or self._index.hard_state
+        self._index.add(hard_state, entries, self._last_sequence, offset, end - offset)
+
+    def drop_before(self, index: int) -> int:
+        """Remove the segments that hold only entries before ``index``; returns the first one left.
+
+        The last segment stays. A durable state has to cover the entries by now.
+        """
+        self._begin_change()
+        kept = {}
+        if self._keep_dropped:
+            kept = {
+                segment.path: kept_path(segment.path, *self._index.span(number))
+                for number, segment in self._segments.items()
+            }
+        # The index first: from now on, a reader gets IndexError instead of a missing file.
+        sequence = self._index.drop_before(index, self._last_sequence)
+        dropped = [number for number in self._segments if number < sequence]
+        self._remove([self._segments.pop(number).path for number in dropped], kept)
+        self._broken = False
+        return self._index.first
+
+    def reset(self, index: int, term: int) -> None:
+        """Drop all entries. The log goes on after ``index``, an entry of ``term``.
+
+        A durable state has to cover that entry by now.
+        A crash leaves the old log or the new one; the hard state is the same in both. Raises
+        DiskRefusesError: then nothing is changed, and it may be tried again.
+        """
+        assert self.identity is not None, "a log belongs to a member before it says anything"
+        assert 0 <= term <= self._index.hard_state.term
+        self._begin_change()
+        older = list(self._segments)
+        try:
+            self._create_segment(index + 1, term, begins_anew=True)
+        except DiskRefusesError:
+            self._broken = False
+            raise
+        self._index.reset(index + 1, term)
+        # The new segment is durable, and hides the others even if some of them stay.
+        self._remove([self._segments.pop(number).path for number in older], {})
+        self._broken = False
+
+    # ---- One thread at a time: the directory ---------------------------------------------------
+
+    def save_identity(self, identity: Identity) -> None:
+        """Make the identity durable. A crash leaves the old one or the new one."""
+        known = self.identity
+        assert known is None or known.member_id == identity.member_id, "a directory has one member"
+        path = self._directory / "identity.json"
+        temporary = path.with_suffix(".json.tmp")
+        data = encode_identity(identity_fields(identity, is_witness=self.is_witness))
+
+        self._begin_change()
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            write_all(self._disk.pwrite, fd, data, 0)
+            self._disk.fdatasync(fd)
+        finally:
+            os.close(fd)
+        self._disk.rename(temporary, path)
+        self._sync_directory()
+        self._broken = False
+        self.identity = identity
+
+    def close(self) -> None:
+        """Release files and lock, after the last reader is done. There is nothing left to flush."""
+        self._broken = True
+        self._segments.clear()
+        if self._lock_fd >= 0:
+            os.close(self._lock_fd)
+            self._lock_fd = -1
+
+    # ---- Any thread ----------------------------------------------------------------------------
+
+    def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
+        """Entries from ``first``: at least one, none after ``last``, no more than ``bytes_max``.
+
+        There may be fewer, even if the log goes on. Raises IndexError if the log does not hold all
+        of ``first`` to ``last`` (they may have been dropped just now), CorruptLogError if the disk
+        gives back something else.
+        """
+        entries: list[Entry] = []
+        for run in self._index.runs(first, last, bytes_max):
+            segment = self._segments.get(run.sequence)
+            if segment is None:
+                raise IndexError(f"entries {first} to {last} were dropped from the log")
+            base = run.offsets[0]
+            buffer = os.pread(segment.fd, run.end - base, base)
+            for offset, bound in zip(run.offsets, run.bounds, strict=True):
+                batch = _decode_batch(segment.path, buffer, base, offset)
+                entries += batch[: bound - batch[0].index]
+        entries = entries[first - entries[0].index :]
+        assert entries[0].index == first
+        assert entries[-1].index == first + len(entries) - 1
+
+        total_bytes = 0
+        for count, entry in enumerate(entries):
+            total_bytes += ENTRY_OVERHEAD_BYTES + len(entry.data)
+            if total_bytes > bytes_max and count > 0:
+                return entries[:count]
+        return entries
+
+    @property
+    def first_index(self) -> int:
+        """The first entry that the log holds; last_index + 1 if it is empty."""
+        return self._index.first
+
+    @property
+    def last_index(self) -> int:
+        """The last entry that the log holds; first_index - 1 if it is empty."""
+        return self._index.last
+
+    def term_at(self, index: int) -> int:
+        """The term of an entry in the log, or of the one before the first."""
+        return self._index.term_at(index)
+
+    def tail_start(self, bytes_max: int) -> int:
+        """Roughly where the last ``bytes_max`` bytes begin; last_index + 1 if the log is empty."""
+        return self._index.tail_start(bytes_max)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the log on the disk."""
+        return sum(segment.size_bytes for segment in list(self._segments.values()))
+
+    def bytes_free(self) -> int:
+        """How many bytes the directory's file system has left for this process."""
+        status = os.statvfs(self._directory)
+        return status.f_bavail * status.f_frsize
+
+    def bytes_total(self) -> int:
+        """How many bytes the directory could hold at most."""
+        return bytes_total(self._directory)
+
+    def missing_file(self) -> Path | None:
+        """A file that was deleted or replaced while this process uses it; None if all are there.
+
+        The directory, if all of it is gone.
+        """
+        if not self._directory.exists():
+            return self._directory
+        if self._lock_fd >= 0 and is_gone(self._directory / "lock", os.fstat(self._lock_fd)):
+            return self._directory / "lock"
+        identity = self._directory / "identity.json"
+        if self.identity is not None and not identity.exists():
+            return identity
+        for sequence, segment in list(self._segments.items()):
+            gone = is_gone(segment.path, os.fstat(segment.fd))
+            # The log itself takes a segment out of _segments before it deletes the file.
+            if gone and sequence in self._segments:
+                return segment.path
+        return None
+
+    # ---- Changing the disk ---------------------------------------------------------------------
+
+    @property
+    def _last_segment(self) -> Segment:
+        return self._segments[self._last_sequence]
+
+    def _begin_change(self) -> None:
+        """Refuse to change the disk after a failure. This change counts as one until it is done."""
+        if self._broken:
+            raise OSError(errno.EIO, "an earlier write to the log failed: restart the node")
+        self._broken = True
+
+    def _write_durably(self, fd: int, data: bytes, offset: int) -> None:
+        pwrite_durably = self._disk.pwrite_durably
+        if pwrite_durably is not None:
+            try:
+                write_all(pwrite_durably, fd, data, offset)
+                return
+            except DiskRefusesError:
+                # Either the write or the sync was refused. After a refused sync everything has to
+                # be written again anyway, so go on with two calls. They show which of the two it
+                # is.
+                pass
+            except OSError as error:
+                if error.errno not in NOT_SUPPORTED:
+                    raise
+                text = f"no write with RWF_DSYNC here ({error.strerror}): fdatasync instead"
+                log_once(logging.INFO, text)
+                self._disk = replace(self._disk, pwrite_durably=None)
+        write_all(self._disk.pwrite, fd, data, offset)
+        self._disk.fdatasync(fd)
+
+    def _create_segment(self, first: int, base_term: int, *, begins_anew: bool = False) -> Segment:
+        """Begin a new last segment, durable under its name before any record is in it."""
+        sequence = self._last_sequence + 1
+        header = SegmentHeader(sequence, begins_anew, first, base_term, self._index.hard_state)
+        path = self._segment_path(sequence, first)
+        with refusals_told_apart:
+            fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        segment = Segment(path, fd, first)
+        try:
+            # The header alone, without zeros. So a longer file has had a record (see
+            # ``is_cut_short``).
+            write_all(self._disk.pwrite, fd, encode_segment_header(header), 0)
+        except DiskRefusesError:
+            self._disk.unlink(path)  # it would be in the way of the next attempt
+            raise
+        self._disk.fdatasync(fd)
+        self._sync_directory()
+        self._segments[sequence] = segment
+        self._last_sequence = sequence
+        return segment
+
+    def _segment_path(self, sequence: int, first: int) -> Path:
+        return self._directory / f"log-{sequence:08x}-{first:016x}.seg"
+
+    def _remove(self, paths: Sequence[Path], kept: Mapping[Path, Path]) -> None:
+        """Remove segments, the oldest first, one after the other: a crash must not leave a gap.
+
+        Those in ``kept`` only get another name.
+        """
+        for path in paths:
+            copy = copy_of_torn(path)
+            if copy.exists():
+                self._disk.unlink(copy)
+            if path in kept:
+                self._disk.rename(path, kept[path])
+            else:
+                self._disk.unlink(path)
+            self._sync_directory()
+
+    def _sync_directory(self) -> None:
+        self._opened_directory.sync(self._disk.fsync)
+
+
+def _decode_batch(path: Path, buffer: bytes, base: int, offset: int) -> list[Entry]:
+    """The entries of the record at ``offset``; ``buffer`` holds the file from ``base`` on."""
+    at = offset - base
+    try:
+        header = decode_record_header(buffer, at)
+        if header is None:
+            raise ValueError("a record's header has a wrong checksum")
+        length, kind, payload_crc = header
+        payload = buffer[at + RECORD_HEADER_BYTES : at + RECORD_HEADER_BYTES + length]
+        if crc32(payload) != payload_crc:
+            raise ValueError("a record has a wrong checksum")
+        return decode_payload(kind, payload)[1]
+    except (ValueError, struct.error) as error:
+        raise unreadable(path, offset, error) from error

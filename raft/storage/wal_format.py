@@ -1,0 +1,367 @@
+"""The log's files as bytes, and what damage means.
+
+A disk writes a sector whole or not at all. So after a crash, sectors of the last record may be
+missing, which shows as zeros. That is a *torn* record: nobody relies on it, and it can be cut
+off. Anything else is damage, and stops the node. If the two look the same, it counts as damage,
+with two exceptions: a last record of which nothing is left, and a last record in
+which a whole sector is zero.
+
+Nothing here changes a file. The files are listed at the top of ``raft/storage/wal.py``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+from zlib import crc32
+
+from raft.core.entries import Entry, HardState, UnknownKindError, decode_entries
+from raft.core.membership import Identity
+
+FORMAT_VERSION = 2  # of identity.json and of segments; 1 was never released
+# Of a witness's identity.json. An older program must not take that for a node whose state is empty.
+WITNESS_FORMAT_VERSION = 3
+_READ_BYTES = 4 << 20  # recovery reads a segment in pieces of this size
+SECTOR_BYTES = 512
+
+_WHAT_TO_DO = (
+    "This node does not start with a damaged log. Nothing was changed. While the other nodes "
+    "are a majority, move this data directory away and start the node again: as a new "
+    "member it copies the data from them. Never delete single "
+    "files: the node would forget its promises."
+)
+
+
+# ---- Errors: why a data directory can't be used ------------------------------------------------
+
+
+class DataDirError(Exception):
+    """The data directory can't be used; the message says why, and what to do."""
+
+
+class RoleError(DataDirError):
+    """A witness's directory is opened for a full node, or the other way round. Nothing was changed."""
+
+    def __init__(self, directory: Path, *, is_witness: bool) -> None:
+        """``is_witness`` is what the directory says."""
+        its, other = ("a witness", "a full node") if is_witness else ("a full node", "a witness")
+        super().__init__(
+            f"{directory} belongs to {its}: start it as that, or give {other} an empty directory"
+        )
+        self.is_witness = is_witness
+
+
+class DataDirLockedError(DataDirError):
+    """Another process uses the directory."""
+
+
+class FilesGoneError(DataDirError):
+    """Files of a running node were deleted. All that it writes now is lost when the process ends."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(
+            f"{path} was deleted or replaced while this node was using it, so its writes are no "
+            "longer safe. While the other nodes are a majority, move away what is left of the data "
+            "directory and start the node again: as a new member it "
+            "copies the data from them. If there are no others, restore a backup."
+        )
+
+
+class UnknownFormatError(DataDirError):
+    """Another version of the program, with another file format, wrote this directory."""
+
+    def __init__(self, path: Path, what: str) -> None:
+        super().__init__(f"{path} {what}. Start the version of the program that wrote it.")
+
+    @classmethod
+    def of_version(cls, path: Path, version: object) -> UnknownFormatError:
+        """The file says that it has this version."""
+        text = f"has format version {version}, and this program reads only version {FORMAT_VERSION}"
+        return cls(path, text)
+
+
+class CorruptLogError(DataDirError):
+    """A file is damaged or missing, and no crash explains that."""
+
+    def __init__(self, path: Path, offset: int, reason: str) -> None:
+        super().__init__(f"{path} at byte {offset}: {reason}. {_WHAT_TO_DO}")
+        self.path = path
+        self.offset = offset
+        self.reason = reason
+
+
+def unreadable(path: Path, offset: int, error: Exception) -> DataDirError:
+    """The error for a record that can't be decoded, for this reason."""
+    if isinstance(error, UnknownKindError):  # its checksum is right, so it is no damage
+        return UnknownFormatError(path, f"is of a later version: {error}")
+    return CorruptLogError(path, offset, str(error))
+
+
+class TornRecordError(Exception):
+    """The bytes at ``offset`` look like a record whose write a crash interrupted."""
+
+    def __init__(self, offset: int, reason: str) -> None:
+        super().__init__(reason)
+        self.offset = offset
+
+
+# ---- The format --------------------------------------------------------------------------------
+
+# Magic, format version, sequence, begins anew (0 or 1), first index, base term; the hard state's
+# term and voted_for (empty: nobody); CRC32. All of it fits into one sector.
+_SEGMENT_HEADER = struct.Struct(">4sIIIQQQ64pI")
+SEGMENT_HEADER_BYTES = _SEGMENT_HEADER.size
+_VOTED_FOR_BYTES_MAX = 63  # the 64th byte of 64p is the length
+_SEGMENT_MAGIC = b"RLOG"
+_SEGMENT_NAME = re.compile(r"log-([0-9a-f]{8})-([0-9a-f]{16})\.seg")
+
+_RECORD_HEADER = struct.Struct(">IIII")  # payload length, kind, CRC32 of payload, own CRC32
+RECORD_HEADER_BYTES = _RECORD_HEADER.size
+RECORD_BYTES_MAX = 0x7FFF_F000  # Linux moves no more in one read or write call
+_ENTRIES = 0  # kinds of records
+_HARD_STATE_AND_ENTRIES = 1
+
+_HARD_STATE = struct.Struct(">QB")  # term, length of voted_for (0: nobody); voted_for follows
+
+_CRC_BYTES = 4  # at the end of each header, over everything before it
+
+
+def kept_path(segment: Path, first: int, end: int) -> Path:
+    """The name of a segment that has left the log, of which these entries count."""
+    start, _, _ = segment.stem.rpartition("-")
+    return segment.with_name(f"{start}-{first:016x}-{end:016x}.kept")
+
+
+class SegmentHeader(NamedTuple):
+    """How the log stood when the segment was created. So it can be read without those before it.
+
+    If there are some, the header also shows whether they belong to the same log.
+    """
+
+    sequence: int  # the order of the files
+    begins_anew: bool  # no segment before this one counts, see ReplicationLog.reset
+    # The first entry that was written to the segment; it holds none before that. The next segment
+    # may have a lower one, if its first batch replaces entries further back.
+    first_index: int
+    base_term: int  # of the entry before first_index
+    hard_state: HardState
+
+
+def encode_segment_header(header: SegmentHeader) -> bytes:
+    sequence, begins_anew, first_index, base_term, (term, voted_for) = header
+    vote = (voted_for or "").encode()
+    assert len(vote) <= _VOTED_FOR_BYTES_MAX
+    fields = sequence, begins_anew, first_index, base_term, term, vote
+    packed = _SEGMENT_HEADER.pack(_SEGMENT_MAGIC, FORMAT_VERSION, *fields, 0)
+    return _sealed(packed[:-_CRC_BYTES])
+
+
+def decode_segment_header(path: Path, data: bytes) -> SegmentHeader:
+    """``data`` is the segment's first sector. Raises CorruptLogError or UnknownFormatError."""
+    magic, version = data[:4], int.from_bytes(data[4:8], "big")
+    if len(data) < 8 or magic != _SEGMENT_MAGIC:
+        raise CorruptLogError(path, 0, "not a segment of the log")
+    # Another version's header may be longer or shorter, but it ends with its checksum too.
+    for end in [SEGMENT_HEADER_BYTES] if version == FORMAT_VERSION else range(12, len(data) + 1):
+        if data[:end] == _sealed(data[: end - _CRC_BYTES]):
+            break
+    else:
+        raise CorruptLogError(path, 0, "the segment's header has a wrong checksum")
+    if version != FORMAT_VERSION:
+        raise UnknownFormatError.of_version(path, version)
+    _magic, _version, *fields, term, vote, _crc = _SEGMENT_HEADER.unpack_from(data)
+    sequence, begins_anew, first_index, base_term = fields
+    try:
+        voted_for = vote.decode() or None
+    except UnicodeDecodeError as error:
+        raise CorruptLogError(path, 0, f"the vote is no member's id: {error}") from error
+    hard_state = HardState(term, voted_for)
+    header = SegmentHeader(sequence, bool(begins_anew), first_index, base_term, hard_state)
+    named = _SEGMENT_NAME.fullmatch(path.name)
+    if named is None or (sequence, first_index) != tuple(int(x, 16) for x in named.groups()):
+        raise CorruptLogError(path, 0, "the segment has another's name")
+    return header
+
+
+def record_start(end: int) -> int:
+    """Where the next record begins after one that ends at ``end``: there, or at the next sector.
+
+    A record's header never crosses the border of a sector. So after a power failure it is there, or
+    all of it is missing.
+    """
+    left_bytes = -end % SECTOR_BYTES
+    return end + left_bytes if 0 < left_bytes < RECORD_HEADER_BYTES else end
+
+
+def encode_record(hard_state: HardState | None, entries: bytes) -> bytes:
+    kind, payload = _ENTRIES, entries
+    if hard_state is not None:
+        voted_for = (hard_state.voted_for or "").encode()
+        kind = _HARD_STATE_AND_ENTRIES
+        payload = _HARD_STATE.pack(hard_state.term, len(voted_for)) + voted_for + entries
+    header = _RECORD_HEADER.pack(len(payload), kind, crc32(payload), 0)
+    return _sealed(header[:-_CRC_BYTES]) + payload
+
+
+def _sealed(fields: bytes) -> bytes:
+    return fields + crc32(fields).to_bytes(_CRC_BYTES, "big")
+
+
+def decode_record_header(buffer: bytes, at: int) -> tuple[int, int, int] | None:
+    """Payload length, kind and payload CRC32; None if the header's own checksum is wrong."""
+    length, kind, payload_crc, header_crc = _RECORD_HEADER.unpack_from(buffer, at)
+    if crc32(buffer[at : at + RECORD_HEADER_BYTES - _CRC_BYTES]) != header_crc:
+        return None
+    return length, kind, payload_crc
+
+
+def decode_payload(kind: int, payload: bytes) -> tuple[HardState | None, list[Entry]]:
+    """A record's hard state, if it has one, and its entries. Raises ValueError."""
+    if kind == _ENTRIES:
+        return None, decode_entries(payload)
+    if kind != _HARD_STATE_AND_ENTRIES or len(payload) < _HARD_STATE.size:
+        raise ValueError(f"a record of the unknown kind {kind}")
+    term, length = _HARD_STATE.unpack_from(payload)
+    end = _HARD_STATE.size + length
+    voted_for = payload[_HARD_STATE.size : end].decode() or None
+    return HardState(term, voted_for), decode_entries(payload, end)
+
+
+def _data_end(fd: int, size_bytes: int) -> int:
+    """The offset after the file's last byte that is not zero."""
+    end = size_bytes
+    while end > 0:
+        start = max(0, end - _READ_BYTES)
+        data = os.pread(fd, end - start, start).rstrip(b"\0")
+        if data:
+            return start + len(data)
+        end = start
+    return 0
+
+
+def scan(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, int, int, bytes]]:
+    """Offset, size, kind and payload of each record, until only zeros are left.
+
+    If not a single byte of the last record is on the disk, it looks as if it was never written.
+    Raises TornRecordError if a crash explains what is found, otherwise CorruptLogError.
+    """
+    data_end = _data_end(fd, size_bytes)
+    offset, want_bytes = SEGMENT_HEADER_BYTES, _READ_BYTES
+    while offset < data_end:
+        buffer = os.pread(fd, want_bytes, offset)
+        at, end, want_bytes = 0, 0, _READ_BYTES
+        while offset + at < data_end and len(buffer) - at >= RECORD_HEADER_BYTES:
+            header = decode_record_header(buffer, at)
+            if header is None:
+                raise _judge_header(path, fd, offset + at, size_bytes)
+            length, kind, payload_crc = header
+            end = at + RECORD_HEADER_BYTES + length
+            if end > len(buffer):
+                break
+            payload = buffer[at + RECORD_HEADER_BYTES : end]
+            if crc32(payload) != payload_crc:
+                raise _judge_payload(path, offset + at, payload, data_end)
+            yield offset + at, end - at, kind, payload
+            at = record_start(offset + end) - offset
+        if at == 0:  # no whole record: it is longer than what was read, or than the file
+            if offset + len(buffer) >= size_bytes:
+                raise TornRecordError(offset, "the file ends within a record")
+            want_bytes = end
+        offset += at
+
+
+def _judge_header(path: Path, fd: int, offset: int, size_bytes: int) -> Exception:
+    """Judge a record header with a wrong checksum: it is torn only if its sector is missing.
+
+    Then there are zeros up to the sector's border. Later sectors of the same record may be there.
+    But there can't be another record after it, because only one write is under way at a time.
+    """
+    data = os.pread(fd, size_bytes - offset, offset)
+    if not _is_zero(data[: SECTOR_BYTES - offset % SECTOR_BYTES]):
+        return CorruptLogError(path, offset, "a record's header has a wrong checksum")
+    if _holds_a_record(data):
+        return CorruptLogError(path, offset, "zeros in place of a record, and others after it")
+    return TornRecordError(offset, "zeros in place of the last record's header")
+
+
+# How a record's header begins: a length that is not 0, and a kind. Finds every header, and little
+# else.
+_HEADER_LIKE = re.compile(rb"(?=[\x00-\x7f].{3}\0\0\0[\0\1])(?!\0{4})", re.DOTALL)
+
+
+def _holds_a_record(data: bytes) -> bool:
+    """Whether there is a whole record anywhere in ``data``, with both its checksums right."""
+    for found in _HEADER_LIKE.finditer(data):
+        start = found.start() + RECORD_HEADER_BYTES
+        header = decode_record_header(data, found.start()) if start <= len(data) else None
+        if header is not None:
+            length, _kind, payload_crc = header
+            payload = data[start : start + length]
+            if len(payload) == length and crc32(payload) == payload_crc:
+                return True
+    return False
+
+
+def _judge_payload(path: Path, offset: int, payload: bytes, data_end: int) -> Exception:
+    """Judge a payload with a wrong checksum: torn only if it is the last, and lacks a sector.
+
+    The rule is etcd's (wal/decoder.go, isTornEntry). The header is whole, so the sector in which it
+    ends is there. Only the sectors after that one can be missing.
+    """
+    start = offset + RECORD_HEADER_BYTES
+    if start + len(payload) >= data_end:
+        for at in range(-start % SECTOR_BYTES, len(payload), SECTOR_BYTES):
+            if _is_zero(payload[at : at + SECTOR_BYTES]):
+                return TornRecordError(offset, "zeros in place of a part of the last record")
+    return CorruptLogError(path, offset, "a record has a wrong checksum")
+
+
+def is_cut_short(path: Path) -> bool:
+    """Whether a crash interrupted the creation of a segment, before it held anything."""
+    with path.open("rb") as file:
+        data = file.read(SEGMENT_HEADER_BYTES + 1)
+    return len(data) < SEGMENT_HEADER_BYTES or (
+        len(data) == SEGMENT_HEADER_BYTES and _is_zero(data)
+    )
+
+
+def _is_zero(data: bytes) -> bool:
+    return data.count(0) == len(data)
+
+
+def identity_fields(identity: Identity, *, is_witness: bool) -> dict[str, object]:
+    """What the identity file says."""
+    if is_witness:
+        return {"format_version": WITNESS_FORMAT_VERSION, **identity._asdict(), "witness": True}
+    return {"format_version": FORMAT_VERSION, **identity._asdict()}
+
+
+def encode_identity(fields: dict[str, object]) -> bytes:
+    """The identity file: the fields and their CRC32, as text that people can read."""
+    crc = crc32(json.dumps(fields).encode())
+    return json.dumps({**fields, "crc32": f"{crc:08x}"}, indent=2).encode() + b"\n"
+
+
+def is_of_witness(data: bytes) -> bool:
+    """Whether this identity file, which was decoded, is that of a witness."""
+    return "witness" in json.loads(data)
+
+
+def decode_identity(path: Path, data: bytes) -> Identity:
+    try:
+        fields = json.loads(data)
+        fields.pop("crc32")
+        # Compared as bytes, so that no change goes unnoticed, by hand or by a bad disk.
+        if data != encode_identity(fields):
+            raise ValueError("its checksum is wrong")
+        version = fields.pop("format_version")
+        if version != (WITNESS_FORMAT_VERSION if fields.pop("witness", False) else FORMAT_VERSION):
+            raise UnknownFormatError.of_version(path, version)
+        return Identity(**fields)
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise CorruptLogError(path, 0, f"not an identity: {error!r}") from error

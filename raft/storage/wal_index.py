@@ -1,0 +1,188 @@
+"""Which entries the log on disk holds, and where.
+
+Each append writes one batch: consecutive entries in one record. A batch may replace the end of the
+log, if entries there conflict with a new leader's. The old bytes stay in their file, so the index
+tells which part of which batch still counts.
+
+No I/O. The thread that writes to the log changes the index; any thread may look something up.
+"""
+
+from __future__ import annotations
+
+import threading
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raft.core.entries import Entry, HardState
+
+
+class Run(NamedTuple):
+    """Batches that lie in one segment, in file order, so that one read gets them all."""
+
+    sequence: int  # of the segment
+    offsets: array[int]
+    bounds: array[int]  # by batch: the index at which the next batch takes over
+    end: int  # offset at which the last batch ends
+
+
+class DiskIndex:
+    """The log's outline in memory: 24 bytes a batch, and the terms in runs.
+
+    Invariant: rows are in the order of first indexes and of file positions alike. A row counts up
+    to the first index of the next row: whatever its batch holds beyond was replaced.
+    """
+
+    def __init__(self) -> None:
+        self.hard_state = HardState(0, None)
+        self.base_term = 0  # of the entry before the first; 0 if there never was one
+        self.term_runs: list[tuple[int, int]] = []  # (first index, term) of each run of equal terms
+        # Guards the following fields. For memory work only: never held during disk I/O.
+        self._lock = threading.Lock()
+        self.first = 1
+        self.last = 0  # first - 1 if the log is empty
+        self._firsts = array("Q")
+        self._sequences = array("I")
+        self._offsets = array("Q")
+        self._sizes = array("I")
+
+    def flaw(self, hard_state: HardState, entries: Sequence[Entry]) -> str | None:
+        """Why this can't be the next batch; None if it can."""
+        if hard_state is not self.hard_state:
+            term, voted_for = self.hard_state
+            if hard_state.term < term:
+                return f"the hard state's term falls from {term} to {hard_state.term}"
+            if hard_state.term == term and voted_for not in (None, hard_state.voted_for):
+                return f"a second vote in term {term}"
+        if not entries:
+            return None
+        index = entries[0].index
+        if not self.first <= index <= self.last + 1:
+            return f"entry {index} cannot follow a log that ends at {self.last}"
+        term = self.term_at(index - 1)
+        for expected, entry in enumerate(entries, index):
+            if entry.index != expected:
+                return f"entry {entry.index} stands where {expected} belongs"
+            if entry.term < term:
+                return f"entry {entry.index} of term {entry.term} follows one of term {term}"
+            term = entry.term
+        if term > hard_state.term:
+            return f"an entry of term {term} under a hard state of term {hard_state.term}"
+        return None
+
+    def add(
+        self,
+        hard_state: HardState,
+        entries: Sequence[Entry],
+        sequence: int,
+        offset: int,
+        size_bytes: int,
+    ) -> None:
+        """This batch is on the disk. It replaces what the log held from its first index on."""
+        self.hard_state = hard_state
+        if not entries:
+            return
+        first, runs = entries[0].index, self.term_runs
+        while runs and runs[-1][0] >= first:
+            runs.pop()
+        for entry in entries:
+            if not runs or entry.term != runs[-1][1]:
+                runs.append((entry.index, entry.term))
+        with self._lock:
+            if first <= self.last:
+                keep = bisect_left(self._firsts, first)
+                for column in (self._firsts, self._sequences, self._offsets, self._sizes):
+                    del column[keep:]
+            self._firsts.append(first)
+            self._sequences.append(sequence)
+            self._offsets.append(offset)
+            self._sizes.append(size_bytes)
+            self.last = entries[-1].index
+
+    def reset(self, first: int, base_term: int) -> None:
+        """The log is empty; the entry ``first`` comes next."""
+        self.base_term = base_term
+        self.term_runs.clear()
+        with self._lock:
+            for column in (self._firsts, self._sequences, self._offsets, self._sizes):
+                del column[:]
+            self.first, self.last = first, first - 1
+
+    def drop_before(self, index: int, last_sequence: int) -> int:
+        """Forget the segments that hold only entries before ``index``, but not the last segment.
+
+        Returns the sequence of the first segment that is left.
+        """
+        with self._lock:
+            if index > self.last or not self._firsts:
+                sequence = last_sequence
+            else:
+                sequence = self._sequences[max(0, bisect_right(self._firsts, index) - 1)]
+            keep = bisect_left(self._sequences, sequence)
+            for column in (self._firsts, self._sequences, self._offsets, self._sizes):
+                del column[:keep]
+            self.first = first = self._firsts[0] if self._firsts else self.last + 1
+        self.base_term = self.term_at(first - 1)
+        ends = [start for start, _term in self.term_runs[1:]] + [self.last + 1]
+        self.term_runs = [
+            (max(start, first), term)
+            for (start, term), end in zip(self.term_runs, ends, strict=False)
+            if end > first
+        ]
+        return sequence
+
+    def span(self, sequence: int) -> tuple[int, int]:
+        """The entries of a segment that count: the first one, and the one after the last."""
+        with self._lock:
+            begin = bisect_left(self._sequences, sequence)
+            end = bisect_right(self._sequences, sequence)
+            firsts = (*self._firsts[begin : end + 1], self.last + 1)
+            return firsts[0], firsts[end - begin]
+
+    def term_at(self, index: int) -> int:
+        """The term of an entry in the log, or of the one before the first."""
+        for first, term in reversed(self.term_runs):
+            if first <= index:
+                return term
+        return self.base_term
+
+    # ---- Any thread ----
+
+    def runs(self, first: int, last: int, bytes_max: int) -> list[Run]:
+        """Where to read ``first`` to ``last``: the first batch, and bytes_max on disk after it.
+
+        IndexError if the log does not hold all of them.
+        """
+        runs = []
+        # One hold of the lock for all. Between two, a new batch could replace entries of the first
+        # look.
+        with self._lock:
+            if not self.first <= first <= last <= self.last:
+                held = f"{self.first} to {self.last}"
+                raise IndexError(f"entries {first} to {last} are not in the log, which has {held}")
+            row = bisect_right(self._firsts, first) - 1
+            stop = bisect_right(self._firsts, last)
+            budget_bytes = self._sizes[row] + bytes_max
+            while row < stop and budget_bytes > 0:
+                offset, sequence = self._offsets[row], self._sequences[row]
+                end = bisect_right(self._sequences, sequence, row, stop)
+                end = bisect_left(self._offsets, offset + budget_bytes, row + 1, end)
+                bounds = self._firsts[row + 1 : end + 1]
+                if end == stop:
+                    bounds = self._firsts[row + 1 : end]
+                    bounds.append(last + 1)
+                size_bytes = self._offsets[end - 1] + self._sizes[end - 1] - offset
+                runs.append(Run(sequence, self._offsets[row:end], bounds, offset + size_bytes))
+                budget_bytes -= size_bytes
+                row = end
+        return runs
+
+    def tail_start(self, bytes_max: int) -> int:
+        """The first index of the batch with which the last ``bytes_max`` bytes begin."""
+        with self._lock:
+            row = len(self._sizes)
+            while row > 0 and bytes_max > 0:
+                row -= 1
+                bytes_max -= self._sizes[row]
+            return self._firsts[row] if self._firsts else self.last + 1

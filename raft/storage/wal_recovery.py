@@ -1,0 +1,209 @@
+"""Opens the log on disk, and checks all of it.
+
+Rule 1: a crash can leave the last record incomplete (a *torn tail*). It was never acknowledged, so
+it is cut, and kept as a copy. Any other damage stops the node: the damaged entries may be ones that
+a majority counts on.
+Rule 2: what is read may be in the page cache only. So it is written again and synced before anyone
+hears of it.
+
+The files and their format: ``raft/storage/wal.py`` and ``raft/storage/wal_format.py``.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from pathlib import Path
+
+from raft.core.entries import EntryKind
+from raft.core.membership import Identity, Membership
+from raft.storage.disk import Disk, sync_directory, write_all
+from raft.storage.wal_format import (
+    RECORD_HEADER_BYTES,
+    SECTOR_BYTES,
+    SEGMENT_HEADER_BYTES,
+    CorruptLogError,
+    SegmentHeader,
+    TornRecordError,
+    decode_payload,
+    decode_segment_header,
+    is_cut_short,
+    scan,
+    unreadable,
+)
+from raft.storage.wal_index import DiskIndex
+
+log = logging.getLogger(__name__)
+
+
+def copy_of_torn(path: Path) -> Path:
+    """Where the torn tail of a segment is kept."""
+    return path.with_suffix(".seg.torn")
+
+
+class Segment:
+    """An open file of the log. It closes when nobody uses it, so a drop waits for no reader."""
+
+    def __init__(self, path: Path, fd: int, first_index: int) -> None:
+        self.path = path
+        self.fd = fd
+        self.first_index = first_index
+        # Where the last record ends. Invariant: from there to its end the file holds zeros, unless
+        # the disk has just refused a write and took a part of it.
+        self.records_end = SEGMENT_HEADER_BYTES
+        self.was_refused = False
+        self.size_bytes = SEGMENT_HEADER_BYTES  # the file's length
+
+    def __del__(self) -> None:
+        os.close(self.fd)
+
+
+class Recovery:
+    """Reads a log that may have been left by a crash; its fields are what it found.
+
+    Raises CorruptLogError, UnknownFormatError or OSError.
+    """
+
+    def __init__(self, directory: Path, disk: Disk, identity: Identity | None) -> None:
+        self._directory = directory
+        self._disk = disk
+        self._identity = identity
+        self.index = DiskIndex()
+        self.segments: dict[int, Segment] = {}  # by sequence, in their order
+        self.last_sequence = 0
+        self.memberships: list[tuple[int, Membership]] = []  # by index
+        # Segments that don't count any more, because the log began anew.
+        self.hidden: list[Path] = []
+
+        for path in directory.glob("ahead-*.tmp"):  # which versions up to 0.5.0 may leave
+            disk.unlink(path)
+        headers = self._open_segments()
+        for header in headers:
+            self._enter_segment(header)
+            self._replay(is_last=header is headers[-1])
+        last = self.segments.get(self.last_sequence)
+        if last is not None and len(headers) > 1 and last.records_end == SEGMENT_HEADER_BYTES:
+            # A crash came between its creation and its first record. If that was to be a
+            # replacement, the segment begins further back than the next record will. So create it
+            # anew when it is needed.
+            disk.unlink(self.segments.pop(self.last_sequence).path)
+            self.last_sequence -= 1
+
+    def _open_segments(self) -> list[SegmentHeader]:
+        """Open the segments that count, and return their headers."""
+        paths = sorted(self._directory.glob("log-*.seg"))
+        if self._identity is not None and not paths:
+            raise CorruptLogError(self._directory, 0, "the log of this member is missing")
+        # The first segment was durable before the identity was. So a crash can't have cut it short
+        # if there is an identity.
+        if (len(paths) > 1 or (paths and self._identity is None)) and is_cut_short(paths[-1]):
+            log.warning("removed a segment whose creation was cut short path=%s", paths[-1])
+            self._disk.unlink(paths.pop())
+
+        headers: list[SegmentHeader] = []
+        while paths and not (headers and headers[0].begins_anew):
+            path = paths.pop()
+            with path.open("rb") as file:
+                header = decode_segment_header(path, file.read(SECTOR_BYTES))
+            if headers and header.sequence != headers[0].sequence - 1:
+                reason = f"the segment of sequence {headers[0].sequence - 1} is missing"
+                raise CorruptLogError(path, 0, reason)
+            headers.insert(0, header)
+            fd = os.open(path, os.O_RDWR)
+            self.segments[header.sequence] = Segment(path, fd, header.first_index)
+        self.segments = dict(sorted(self.segments.items()))
+        self.hidden = paths
+        return headers
+
+    def _enter_segment(self, header: SegmentHeader) -> None:
+        """Go on to this segment, if it continues what the segments before it hold."""
+        _sequence, _begins_anew, first, base_term, hard_state = header
+        path = self.segments[header.sequence].path
+        # A segment that begins before all entries that are left has replaced them all. The segments
+        # that held what it follows have been dropped.
+        if self.last_sequence == 0 or first < self.index.first:
+            self.index.reset(first, base_term)
+        if self.last_sequence == 0:
+            self.index.hard_state = hard_state
+        self.last_sequence = header.sequence
+        if self._identity is None and hard_state.term > 0:
+            raise self._no_identity()
+        reason = None
+        if first > self.index.last + 1:
+            reason = f"it continues at entry {first} a log that ends at {self.index.last}"
+        elif base_term != self.index.term_at(first - 1):
+            reason = f"it continues after term {base_term} a log that has another there"
+        elif hard_state != self.index.hard_state:
+            reason = (
+                f"it continues under {hard_state} a log that ends under {self.index.hard_state}"
+            )
+        if reason is not None:
+            raise CorruptLogError(path, 0, reason)
+
+    def _no_identity(self) -> CorruptLogError:
+        return CorruptLogError(self._directory / "identity.json", 0, "the identity is missing")
+
+    def _replay(self, *, is_last: bool) -> None:
+        """Take in the last segment's records, cut a torn tail off, and sync the file."""
+        segment = self.segments[self.last_sequence]
+        path, fd = segment.path, segment.fd
+        offset, end = 0, SEGMENT_HEADER_BYTES
+        try:
+            for offset, record_bytes, kind, payload in scan(path, fd, os.fstat(fd).st_size):
+                self._replay_record(path, offset, kind, payload)
+                end = offset + record_bytes
+        except TornRecordError as torn:
+            if not is_last:
+                raise CorruptLogError(path, torn.offset, str(torn)) from torn
+            self._cut_torn_tail(path, fd, torn.offset)
+        segment.records_end, segment.size_bytes = end, os.fstat(fd).st_size
+        if is_last:
+            # If a sync failed before the restart, the last record may be in the page cache, marked
+            # clean, and nowhere else. The next sync would not write it. So write it again (Rebello
+            # et al., "Can Applications Recover from fsync Failures?", ATC 2020).
+            write_all(self._disk.pwrite, fd, os.pread(fd, end - offset, offset), offset)
+        # The last writes of a killed process may not be on the disk yet, and from here on others
+        # rely on them.
+        self._disk.fdatasync(fd)
+
+    def _replay_record(self, path: Path, offset: int, kind: int, payload: bytes) -> None:
+        memberships = self.memberships
+        try:
+            hard_state, entries = decode_payload(kind, payload)
+            hard_state = hard_state or self.index.hard_state
+            flaw = self.index.flaw(hard_state, entries)
+            if flaw is not None:
+                raise ValueError(flaw)
+            if entries:
+                while memberships and memberships[-1][0] >= entries[0].index:
+                    memberships.pop()
+            memberships += [
+                (entry.index, Membership.decode(entry.data))
+                for entry in entries
+                if entry.kind is EntryKind.MEMBERSHIP
+            ]
+        except ValueError as error:
+            raise unreadable(path, offset, error) from error
+        if self._identity is None:
+            raise self._no_identity()
+        size_bytes = RECORD_HEADER_BYTES + len(payload)
+        self.index.add(hard_state, entries, self.last_sequence, offset, size_bytes)
+
+    def _cut_torn_tail(self, path: Path, fd: int, offset: int) -> None:
+        """Cut the last segment at ``offset``, after a copy of the rest is safe.
+
+        The cut has to be durable before anything is appended. Otherwise a shorter record could take
+        the torn one's place, with the end of the torn one behind it.
+        """
+        torn = os.pread(fd, os.fstat(fd).st_size - offset, offset).rstrip(b"\0")
+        copy = copy_of_torn(path)
+        log.warning(
+            "cut a torn tail path=%s offset=%d bytes=%d copy=%s", path, offset, len(torn), copy
+        )
+        with copy.open("wb") as file:
+            file.write(torn)
+            file.flush()
+            self._disk.fdatasync(file.fileno())
+        sync_directory(self._directory, self._disk.fsync)
+        self._disk.ftruncate(fd, offset)
+        self._disk.fsync(fd)

@@ -1,0 +1,1 @@
+"""Peer connections: frames, handshake, authentication, TLS and the event loop."""

@@ -1,0 +1,220 @@
+"""The thread ``raft-loop``: it hears everybody, and does all that is quick.
+
+One ``epoll`` waits for the sockets of all peers and clients at once, or ``raft/transport/poll.py`` where there is
+none. Each turn has two parts:
+
+1. What has arrived is taken in: whoever has registered a socket gets a call.
+2. ``on_turn`` does what that has made due (``Driver.turn`` in ``raft/driver/driver.py``).
+
+Threads that hand work to each other cost more than the work. So the others only
+change the core, under its lock, and call ``wake``.
+
+Rule: nothing here waits for a disk, a peer or a client. What may take long gets another thread. Now
+and then one can't know: a short entry of the log may take seconds to apply. So the thread lends the
+loop meanwhile (``lend``). If that lasts, ``relieve`` starts another thread, which goes on in its place.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from raft.transport.poll import READS, Poll, open_alarm
+from raft.util.fatal import Guard
+from raft.util.libc import IS_LINUX
+
+EVENTS_MAX: Final = 256  # that one turn takes in
+LENT_S_MAX: Final = 0.05
+_RING: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
+
+
+class Loop:
+    """``start`` it, then ``register`` sockets from any thread."""
+
+    def __init__(self, on_fatal: Callable[[BaseException], None]) -> None:
+        """``on_fatal`` gets what a callback or ``on_turn`` raised, just before the thread dies of it."""
+        # The second part of a turn. Returns after how many seconds the next turn is due at the latest,
+        # or None if it can wait for an event.
+        self.on_turn: Callable[[], float | None] = _nothing_due
+        self._on_fatal = on_fatal
+        self._alarm, self._bell = open_alarm()
+        self._epoll = select.epoll() if IS_LINUX else Poll(self._ring)
+        self._epoll.register(self._alarm, READS)
+        # Held while callbacks are called, and to change them. So after ``unregister`` has returned, nobody
+        # reads that socket here.
+        self._taking_in = threading.RLock()
+        self._callbacks: dict[int, Callable[[], None]] = {}
+        self._clients: set[int] = set()
+        # ``wake`` writes _is_due, then reads _sleeps; the loop writes _sleeps, then reads _is_due. So
+        # at least one of the two sees what the other did, without a lock.
+        self._is_due = True
+        self._sleeps = False
+        # Held while the alarm is rung or closed: a closed file's number may belong to another by then.
+        self._ringing = threading.Lock()
+        self._is_closing = self._is_closed = False
+        self._lending = threading.Lock()  # guards the next two
+        self._lent_s: float | None = None  # since when
+        self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
+
+    # ---- Any thread ----------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Begin to turn."""
+        self._thread.start()
+
+    def wake(self) -> None:
+        """Something is due: let a turn see to it. Takes a system call only if the loop sleeps.
+
+        In the loop itself this does nothing: the present turn sees to it.
+        """
+        if threading.get_ident() == self._thread.ident:
+            return
+        self._is_due = True
+        if self._sleeps:
+            self._sleeps = False
+            self._ring()
+
+    def _ring(self) -> None:
+        with self._ringing:
+            if not self._is_closed:
+                os.write(self._bell, _RING)
+
+    def turn_again(self) -> None:
+        """Something is due that a turn under way may have gone past: let a whole one follow."""
+        self._is_due = True
+        self.wake()
+
+    def register(
+        self,
+        fd: int,
+        callback: Callable[[], None],
+        *,
+        is_peer: bool = False,
+        events: int = READS,
+    ) -> None:
+        """Call ``callback`` whenever this socket has something to read, until ``unregister``.
+
+        With ENDS for ``events``, only at the end of what comes.
+        """
+        with self._taking_in:
+            if self._is_closed:
+                callback()  # as ``_free`` does
+                self.on_turn()
+                return
+            self._callbacks[fd] = callback
+            if not is_peer:
+                self._clients.add(fd)
+            self._epoll.register(fd, events)
+
+    def unregister(self, fd: int) -> bool:
+        """Make no more calls for this socket. Do this before it is closed. False: it was not registered."""
+        with self._taking_in:
+            if self._callbacks.pop(fd, None) is None:
+                return False
+            self._clients.discard(fd)
+            self._epoll.unregister(fd)
+            return True
+
+    @property
+    def thread_id(self) -> int | None:
+        """The system's number of the thread that turns; None before the start."""
+        return self._thread.native_id
+
+    @property
+    def has_clients(self) -> bool:
+        """Whether any other sockets are registered than those of peers."""
+        return bool(self._clients)
+
+    def relieve(self) -> None:
+        """If the loop has been lent for long, let another thread go on. Called again and again."""
+        with self._lending:
+            if self._lent_s is None or time.monotonic() < self._lent_s + LENT_S_MAX:
+                return
+            thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
+            with suppress(RuntimeError):  # no thread is left
+                thread.start()
+                self._thread, self._lent_s = thread, None
+
+    def close(self, timeout_s: float = 2.0) -> None:
+        """End after one more turn, and wait for that."""
+        self._is_closing = True
+        self.wake()
+        if self._thread.ident is not None and self._thread is not threading.current_thread():
+            self._thread.join(timeout_s)
+        if not self._thread.is_alive():
+            self._free()
+
+    def _free(self) -> None:
+        with self._taking_in, self._ringing:
+            if not self._is_closed:
+                for callback in [*self._callbacks.values()]:
+                    callback()  # whose connection has been ended may not have heard of it yet
+                self.on_turn()
+                self._callbacks.clear()
+                self._is_closed = True
+                for fd in {self._alarm, self._bell}:
+                    os.close(fd)
+                self._epoll.close()
+
+    # ---- Thread raft-loop ----------------------------------------------------------------------
+
+    def _run(self) -> None:
+        with Guard(self._on_fatal):
+            timeout_s: float | None = None
+            is_last = False
+            while not is_last:
+                is_last = self._is_closing  # one more, for what came just before the end
+                self._sleeps = True
+                is_due = self._is_due or is_last
+                events = self._epoll.poll(0 if is_due else timeout_s, EVENTS_MAX)
+                self._sleeps = self._is_due = False
+                self._take_in(events)
+                timeout_s = self.on_turn()
+                if threading.current_thread() is not self._thread:
+                    return
+
+    def lend(self) -> float:
+        """Within a turn: from now on this thread may be held up. The result is for ``take_back``."""
+        with self._lending:
+            self._lent_s = lent_s = time.monotonic()
+            return lent_s
+
+    def take_back(self, lent_s: float) -> bool:
+        """It is held up no more. False: another thread has the loop by now, so leave the turn at once."""
+        with self._lending:
+            if self._lent_s != lent_s:
+                return False
+            self._lent_s = None
+            return True
+
+    def look(self) -> None:
+        """Within a turn: take in what has arrived since it began."""
+        if not self._is_closed:
+            self._take_in(self._epoll.poll(0, EVENTS_MAX))
+
+    def _take_in(self, events: Sequence[tuple[int, int]]) -> None:
+        with self._taking_in:
+            for fd, _ in events:
+                if fd == self._alarm:
+                    os.read(fd, len(_RING))
+                elif (callback := self._callbacks.get(fd)) is not None:
+                    callback()
+
+
+def _nothing_due() -> None:
+    return None
+
+
+def soonest(*times_s: float | None) -> float | None:
+    """After how many seconds the first of several things is due; None: nothing is."""
+    first_s = None
+    for each in times_s:  # twice in each turn, and ``min`` takes five times as long
+        if each is not None and (first_s is None or each < first_s):
+            first_s = each
+    return first_s

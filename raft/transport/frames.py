@@ -1,0 +1,511 @@
+"""Messages between peers as frames of bytes.
+
+Rule 1: every frame has a length, a format version, a checksum, and the ids of the cluster, the
+sender and the receiver. So a message is never changed on its way, and never believed by another
+cluster that happens to use the same port.
+Rule 2: the length is checked before memory is allocated for the frame.
+Rule 3: every layout is explicit. Nothing from the network is ever unpickled, which could run as
+code.
+
+No I/O. The connections are in ``raft/transport/links.py`` and ``raft/transport/listener.py``.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import lru_cache
+from itertools import accumulate, pairwise
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from raft.core import chunks
+from raft.core.entries import DATA_BYTES_MAX, Entry, EntryKind, Part, decode_entries, encode_entries
+from raft.core.membership import MemberId, Membership
+from raft.core.messages import (
+    DIGEST_BYTES,
+    FIRST_PROGRAM,
+    AppendEntries,
+    AppendReference,
+    AppendReply,
+    ClockReport,
+    HashReport,
+    Message,
+    Notice,
+    PayloadPiece,
+    PayloadReply,
+    Program,
+    Proposal,
+    ProposalReply,
+    ReadIndexReply,
+    ReadIndexRequest,
+    Refusal,
+    Room,
+    RoomReport,
+    SnapshotChunk,
+    SnapshotOutcome,
+    SnapshotReply,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
+from raft.core.version import UNTOLD_PROTOCOL_MAX
+
+FORMAT_VERSION: Final = 3
+FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + (1 << 20)  # the largest entry, and what stands around it
+ANSWER_BYTES_MAX: Final = 256 << 10  # to a question of another node
+HANDSHAKE_BYTES_MAX: Final = 1024  # a caller that has not said its name gets no more memory
+TEXT_BYTES_MAX: Final = 900  # of a name or a reason in a handshake
+# A server that takes over a term has to be able to count on from it.
+TERM_MAX: Final = 1 << 62
+PREFIX_BYTES: Final = 4  # each frame begins with its length
+
+
+class FrameError(Exception):
+    """The bytes from a peer are not a frame for this server; the text says what is wrong."""
+
+
+class FrameType(IntEnum):
+    """The meaning of a frame's body. The number is the byte on the wire.
+
+    ``BROUGHT_BY`` in ``raft/core/messages.py`` says which programs know it.
+    """
+
+    HELLO = 1
+    REFUSED = 2
+    APPEND_ENTRIES = 3
+    APPEND_REPLY = 4
+    VOTE_REQUEST = 5
+    VOTE_REPLY = 6
+    HASH_REPORT = 7
+    SNAPSHOT_CHUNK = 8
+    SNAPSHOT_REPLY = 9
+    TIMEOUT_NOW = 10
+    CLOCK_REPORT = 11
+    PAYLOAD_PIECE = 12
+    PAYLOAD_REPLY = 13
+    APPEND_REFERENCE = 14
+    READ_INDEX_REQUEST = 15
+    READ_INDEX_REPLY = 16
+    QUESTION = 17
+    ANSWER = 18
+    NOTICE = 19
+    PROPOSAL = 20
+    PROPOSAL_REPLY = 21
+    ROOM_REPORT = 22
+
+
+@dataclass(frozen=True, slots=True)
+class _Greeting:
+    """The fields of both handshake frames: who speaks, whom it means, and which process it is."""
+
+    cluster_id: str
+    sender: MemberId
+    to: MemberId
+    boot_id: str  # random for each start of a process
+
+    @property
+    def ids(self) -> tuple[str, MemberId, MemberId]:
+        """As they stand in the header of every frame."""
+        return self.cluster_id, self.sender, self.to
+
+
+@dataclass(frozen=True, slots=True)
+class Hello(_Greeting):
+    """The first frame each way."""
+
+    lease_reads: bool  # leases only work if all members use them
+    node_id: str
+    # Where the sender can be dialled, which may be news to the receiver. Empty in the answer.
+    host: str = ""
+    peer_port: int = 0
+    program: Program = FIRST_PROGRAM
+    # See raft/transport/peer_auth.py. Both are in hexadecimal.
+    number: str = ""
+    proof: str = ""
+    is_proved: bool = False  # not sent: whoever has received this has checked it
+
+
+@dataclass(frozen=True, slots=True)
+class Refused(_Greeting):
+    """The answer to a Hello that is not accepted. The other side logs the reason."""
+
+    reason: str
+
+
+# A frame: this header, the body, and a CRC32 over both. The length counts what follows it.
+_HEADER = struct.Struct(">IBB8s8s8s")  # length, version, type, cluster id, sender, to
+_LENGTH = struct.Struct(">I")
+_CHECKSUM = struct.Struct(">I")
+_TLS_RECORDS = (0x1503, 0x1603)  # how an alert and a handshake of TLS begin; longer than any frame
+_FRAME_BYTES_MIN = _HEADER.size + _CHECKSUM.size
+_IDS = slice(6, _HEADER.size)  # where the three ids stand in a frame
+
+# boot_id, lease_reads, peer_port, length of host. Then host, node_id, a NUL, and the program's
+# level and version, the number, the proof and the protocol, with blanks between them. The first program
+# sends no NUL, and takes everything after the host for the name. Others before protocol 7 end with the
+# proof, and skip what follows it.
+_HELLO = struct.Struct(">8s?HB")
+_REFUSED = struct.Struct(">8s")  # boot_id; reason follows
+_APPEND_ENTRIES = struct.Struct(">QQQQQ")  # all its numbers; encode_entries() follows
+_append_numbers = attrgetter("term", "prev_index", "prev_term", "commit_index", "round")
+_SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # all but the data, which follows
+_chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
+_PAYLOAD_PIECE = struct.Struct(f">Q{DIGEST_BYTES}sQQ")  # all but the data, which follows
+_NOTICE = struct.Struct(">Q")  # the term; the data follows
+# Term, boot, stream, number, basis, how many commands there are. The length of each and the commands follow.
+_PROPOSAL = struct.Struct(">QQQQQI")
+_IS_PART: Final = 1 << 31  # added to such a length
+_piece_numbers = attrgetter("term", "digest", "size_bytes", "offset")
+
+
+class _FixedBody(NamedTuple):
+    """The body of a message that has only numbers, in the order of its fields after the ids."""
+
+    frame_type: FrameType
+    message: type[Message]
+    layout: struct.Struct
+    make: Callable[[Iterable[object]], Message]  # raises ValueError for numbers that mean nothing
+
+
+def _append_reply(fields: Iterable[object]) -> AppendReply:
+    *others, room = fields
+    assert isinstance(room, int)
+    # Room() is slow, so the usual 0 goes without it.
+    return AppendReply._make((*others, Room(room) if room else Room.PLENTY))
+
+
+def _with(kind: type[IntEnum], message: type[Message]) -> Callable[[Iterable[object]], Message]:
+    """How to make this message, whose last number is one of ``kind``."""
+
+    def make(fields: Iterable[object]) -> Message:
+        *others, number = fields
+        assert isinstance(number, int)
+        return message._make((*others, kind(number)))
+
+    return make
+
+
+def _append_reference(fields: Iterable[object]) -> AppendReference:
+    reference = AppendReference._make(fields)
+    if not reference.prev_term <= reference.entry_term <= reference.term:
+        raise ValueError(f"terms that do not follow each other: {reference}")
+    return reference
+
+
+_FIXED_BODIES = tuple(
+    _FixedBody(frame_type, message, struct.Struct(layout), make)
+    for frame_type, message, layout, make in (
+        (FrameType.APPEND_REPLY, AppendReply, ">Q?QQQQQB", _append_reply),
+        (FrameType.VOTE_REQUEST, VoteRequest, ">QQQ??", VoteRequest._make),
+        (FrameType.VOTE_REPLY, VoteReply, ">Q??", VoteReply._make),
+        (FrameType.TIMEOUT_NOW, TimeoutNow, ">Q", TimeoutNow._make),
+        (FrameType.HASH_REPORT, HashReport, ">QQQ?", HashReport._make),
+        (FrameType.SNAPSHOT_REPLY, SnapshotReply, ">QQQB", _with(SnapshotOutcome, SnapshotReply)),
+        (FrameType.CLOCK_REPORT, ClockReport, ">QQQ?", ClockReport._make),
+        (FrameType.PAYLOAD_REPLY, PayloadReply, f">Q{DIGEST_BYTES}sQQ", PayloadReply._make),
+        (FrameType.APPEND_REFERENCE, AppendReference, f">QQQQ{DIGEST_BYTES}sQQ", _append_reference),
+        (FrameType.READ_INDEX_REQUEST, ReadIndexRequest, ">QQ?", ReadIndexRequest._make),
+        (FrameType.READ_INDEX_REPLY, ReadIndexReply, ">QQQQ", ReadIndexReply._make),
+        (FrameType.ROOM_REPORT, RoomReport, ">QB", _with(Room, RoomReport)),
+        (FrameType.PROPOSAL_REPLY, ProposalReply, ">QQQQB", _with(Refusal, ProposalReply)),
+    )
+)
+_BODY_BY_CLASS = {body.message: body for body in _FIXED_BODIES}
+_BODY_BY_TYPE = {int(body.frame_type): body for body in _FIXED_BODIES}
+
+
+@lru_cache(maxsize=256)
+def _raw(hex_id: str) -> bytes:
+    raw = bytes.fromhex(hex_id)
+    assert len(raw) == 8, f"not an id: {hex_id!r}"
+    return raw
+
+
+def _seal(
+    frame_type: FrameType, ids: tuple[str, MemberId, MemberId], body: bytes, more: bytes = b""
+) -> bytes:
+    """A frame with ``body`` and then ``more``: apart, so that large data is copied only once."""
+    length = _FRAME_BYTES_MIN - _LENGTH.size + len(body) + len(more)
+    assert length <= FRAME_BYTES_MAX, f"a frame of {length} bytes would be refused"
+    cluster_id, sender, to = ids
+    head = _HEADER.pack(
+        length, FORMAT_VERSION, frame_type, _raw(cluster_id), _raw(sender), _raw(to)
+    )
+    checksum = zlib.crc32(more, zlib.crc32(body, zlib.crc32(head)))
+    return b"".join((head, body, more, _CHECKSUM.pack(checksum)))
+
+
+def encode_message(cluster_id: str, message: Message) -> bytes:
+    """The message as one frame."""
+    ids = (cluster_id, message.sender, message.to)
+    if isinstance(message, AppendEntries):
+        numbers = _APPEND_ENTRIES.pack(*_append_numbers(message))
+        return _seal(FrameType.APPEND_ENTRIES, ids, numbers, encode_entries(message.entries))
+    if isinstance(message, SnapshotChunk):
+        numbers = _SNAPSHOT_CHUNK.pack(*_chunk_numbers(message))
+        return _seal(FrameType.SNAPSHOT_CHUNK, ids, numbers, message.data)
+    if isinstance(message, PayloadPiece):
+        numbers = _PAYLOAD_PIECE.pack(*_piece_numbers(message))
+        return _seal(FrameType.PAYLOAD_PIECE, ids, numbers, message.data)
+    if isinstance(message, Notice):
+        return _seal(FrameType.NOTICE, ids, _NOTICE.pack(message.term), message.data)
+    if isinstance(message, Proposal):
+        commands = message.commands
+        numbers = _PROPOSAL.pack(*message[2:6], message.basis, len(commands))
+        lengths = [len(each) | _IS_PART * (type(each) is Part) for each in commands]
+        sizes = struct.pack(f">{len(commands)}I", *lengths)
+        return _seal(FrameType.PROPOSAL, ids, numbers + sizes, b"".join(commands))
+    body = _BODY_BY_CLASS[type(message)]
+    return _seal(body.frame_type, ids, body.layout.pack(*message[2:]))
+
+
+def _check_length(length: int, bytes_max: int) -> None:
+    if length > bytes_max:
+        if length >> 16 in _TLS_RECORDS:
+            raise FrameError("the other side speaks TLS, and this one does not")
+        raise FrameError(f"a frame claims {length} bytes; at most {bytes_max} are accepted")
+    if length < _FRAME_BYTES_MIN - _LENGTH.size:
+        raise FrameError(f"a frame claims {length} bytes, too few for its header")
+
+
+def _check_frame(frame: bytes, checksum: int) -> int:
+    """The type of a frame, which comes without its checksum at the end. Raises FrameError."""
+    version, frame_type = frame[4], frame[5]
+    # The version first, because a later one may have its checksum elsewhere.
+    if version != FORMAT_VERSION:
+        raise FrameError(f"a frame of format version {version}; this is {FORMAT_VERSION}")
+    if zlib.crc32(frame) != checksum:
+        raise FrameError("a frame's checksum is wrong")
+    return frame_type
+
+
+class FrameDecoder:
+    """Turns bytes into messages, for one connection on which ``sender`` talks to ``to``."""
+
+    def __init__(self, cluster_id: str, *, sender: MemberId, to: MemberId) -> None:
+        self._ids = (cluster_id, sender, to)
+        self._raw_ids = _raw(cluster_id) + _raw(sender) + _raw(to)
+        self._data, self._at = b"", 0  # what was fed, and where the next frame begins
+        # The beginning of a frame, and how long it has to be before there is more to learn.
+        self._partial = bytearray()
+        self._bytes_needed = 0
+
+    def feed(self, data: bytes) -> None:
+        """Add received bytes. They may begin and end anywhere in a frame."""
+        if self._partial or self._data:
+            self._partial += self._data[self._at :] + data
+            self._data, self._at = b"", 0
+        else:
+            self._data = data
+
+    def take(self) -> Iterator[Message]:
+        """All messages that are complete by now.
+
+        Raises FrameError at the first bad frame, after it has given the messages before it.
+        """
+        if self._partial:
+            if len(self._partial) < self._bytes_needed:
+                return
+            self._data, self._partial = bytes(self._partial), bytearray()
+        data = self._data
+        self._bytes_needed = _LENGTH.size
+        while len(data) - self._at >= _LENGTH.size:
+            at = self._at
+            (length,) = _LENGTH.unpack_from(data, at)
+            _check_length(length, FRAME_BYTES_MAX)
+            end = at + _LENGTH.size + length
+            if len(data) < end:
+                self._bytes_needed = end - at
+                break
+            frame = data[at : end - _CHECKSUM.size]
+            (checksum,) = _CHECKSUM.unpack_from(data, end - _CHECKSUM.size)
+            message = self._decode(frame, _check_frame(frame, checksum))
+            if message is not None and message.term > TERM_MAX:
+                raise FrameError(f"a frame of term {message.term}")
+            self._at = end
+            if message is not None:
+                yield message
+        self._partial += data[self._at :]
+        self._data, self._at = b"", 0
+
+    @property
+    def has_partial(self) -> bool:
+        """Whether a frame has begun to arrive. Ask this after ``take`` has given everything."""
+        return bool(self._partial)
+
+    def _decode(self, frame: bytes, frame_type: int) -> Message | None:
+        """The message; None for a type that only newer programs know, which is skipped."""
+        if frame[_IDS] != self._raw_ids:
+            raise FrameError(self._wrong_id(frame))
+        _, sender, to = self._ids
+        try:
+            if body := _BODY_BY_TYPE.get(frame_type):
+                return body.make((sender, to, *body.layout.unpack(frame[_HEADER.size :])))
+            if frame_type == FrameType.APPEND_ENTRIES:
+                term, index, index_term, *more = _APPEND_ENTRIES.unpack_from(frame, _HEADER.size)
+                entries = tuple(decode_entries(frame, _HEADER.size + _APPEND_ENTRIES.size))
+                _check_entries(entries, index, index_term, term)
+                return AppendEntries(sender, to, term, index, index_term, entries, *more)
+            if frame_type == FrameType.SNAPSHOT_CHUNK:
+                term, snapshot_id, offset, is_last = _SNAPSHOT_CHUNK.unpack_from(
+                    frame, _HEADER.size
+                )
+                data = frame[_HEADER.size + _SNAPSHOT_CHUNK.size :]
+                return SnapshotChunk(sender, to, term, snapshot_id, offset, data, is_last)
+            if frame_type == FrameType.PAYLOAD_PIECE:
+                data = frame[_HEADER.size + _PAYLOAD_PIECE.size :]
+                term, digest, size, offset = _PAYLOAD_PIECE.unpack_from(frame, _HEADER.size)
+                if size > FRAME_BYTES_MAX or not data or offset + len(data) > size:
+                    raise ValueError(f"{len(data)} bytes at {offset} of {size}")
+                return PayloadPiece(sender, to, term, digest, size, offset, data)
+            if frame_type == FrameType.NOTICE:
+                (term,) = _NOTICE.unpack_from(frame, _HEADER.size)
+                return Notice(sender, to, term, frame[_HEADER.size + _NOTICE.size :])
+            if frame_type == FrameType.PROPOSAL:
+                return _decode_proposal(frame, sender, to)
+        except (struct.error, ValueError) as error:
+            raise FrameError(f"a frame's body is wrong: {error}") from error
+        if frame_type in (FrameType.HELLO, FrameType.REFUSED):
+            raise FrameError(f"a frame of type {frame_type} after the handshake")
+        return None
+
+    def _wrong_id(self, frame: bytes) -> str:
+        found = (raw.hex() for raw in _HEADER.unpack_from(frame)[3:])
+        pairs = zip(("cluster", "sender", "receiver"), found, self._ids, strict=True)
+        wrong = [f"{what} {is_}, not {should}" for what, is_, should in pairs if is_ != should]
+        return f"a frame of {' and '.join(wrong)}"
+
+
+def _decode_proposal(frame: bytes, sender: MemberId, to: MemberId) -> Proposal:
+    """Raises ValueError or struct.error."""
+    *numbers, basis, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
+    at = _HEADER.size + _PROPOSAL.size
+    lengths = struct.unpack_from(f">{count}I", frame, at)
+    ends = [*accumulate([each & ~_IS_PART for each in lengths], initial=at + 4 * count)]
+    if ends[-1] != len(frame):
+        raise ValueError(f"commands of {ends[-1] - ends[0]} bytes do not fit")
+    commands = tuple(
+        _part(frame[begin:end]) if length & _IS_PART else frame[begin:end]
+        for length, (begin, end) in zip(lengths, pairwise(ends), strict=True)
+    )
+    return Proposal._make((sender, to, *numbers, commands, basis))
+
+
+def _part(data: bytes) -> Part:
+    chunks.check(data)
+    return Part(data)
+
+
+def _check_entries(
+    entries: Sequence[Entry], prev_index: int, prev_term: int, leader_term: int
+) -> None:
+    """Raises ValueError if these entries can't follow the one before them in this leader's log.
+
+    Core and disk assert the same, because by then only a bug of ours could break it.
+    """
+    for index, entry in enumerate(entries, prev_index + 1):
+        if entry.index != index or entry.term < prev_term:
+            raise ValueError(f"entry {entry.index} of term {entry.term} stands in place of {index}")
+        prev_term = entry.term
+        if entry.kind is EntryKind.MEMBERSHIP:
+            Membership.decode(entry.data)
+        elif entry.kind is EntryKind.PART:
+            chunks.check(entry.data)
+        elif entry.kind is EntryKind.PROTOCOL:
+            int(entry.data)
+    if prev_term > leader_term:
+        raise ValueError(f"an entry of term {prev_term} from a leader of term {leader_term}")
+
+
+def encode_handshake(message: Hello | Refused) -> bytes:
+    """The Hello or Refused as one frame of at most HANDSHAKE_BYTES_MAX."""
+    boot_id = _raw(message.boot_id)
+    if isinstance(message, Hello):
+        host = message.host.encode()[:255]  # a DNS name is no longer
+        body = _HELLO.pack(boot_id, message.lease_reads, message.peer_port, len(host))
+        level, version, protocol = message.program
+        word = version.replace(" ", "_")
+        program = f"\0{level} {word} {message.number} {message.proof} {protocol}".encode()
+        name = message.node_id.replace("\0", "?").encode()[
+            : TEXT_BYTES_MAX - len(host) - len(program)
+        ]
+        return _seal(FrameType.HELLO, message.ids, body, host + name + program)
+    reason = message.reason.encode()[:TEXT_BYTES_MAX]
+    return _seal(FrameType.REFUSED, message.ids, _REFUSED.pack(boot_id), reason)
+
+
+def encode_text(frame_type: FrameType, ids: tuple[str, MemberId, MemberId], text: bytes) -> bytes:
+    """A question or an answer between nodes that are no peers yet."""
+    return _seal(frame_type, ids, text)
+
+
+def text_bytes_after(prefix: bytes) -> int:
+    """How many bytes follow the first PREFIX_BYTES of a question or an answer. Raises FrameError."""
+    (length,) = _LENGTH.unpack(prefix)
+    _check_length(length, ANSWER_BYTES_MAX)
+    return int(length)
+
+
+def decode_text(frame_type: FrameType, data: bytes) -> bytes:
+    """The inverse of ``encode_text``. Raises FrameError."""
+    frame = data[: -_CHECKSUM.size]
+    found = _check_frame(frame, *_CHECKSUM.unpack(data[-_CHECKSUM.size :]))
+    if found != frame_type:
+        raise FrameError(f"a frame of type {found} instead of {frame_type}")
+    return frame[_HEADER.size :]
+
+
+def handshake_bytes_after(prefix: bytes) -> int:
+    """How many bytes follow the first PREFIX_BYTES of a handshake. Raises FrameError."""
+    (length,) = _LENGTH.unpack(prefix)
+    _check_length(length, HANDSHAKE_BYTES_MAX - _LENGTH.size)
+    return int(length)
+
+
+def decode_handshake(data: bytes) -> Hello | Refused:
+    """The inverse of ``encode_handshake``. The caller has to check the ids."""
+    frame = data[: -_CHECKSUM.size]
+    frame_type = _check_frame(frame, *_CHECKSUM.unpack(data[-_CHECKSUM.size :]))
+    cluster_id, sender, to = (raw.hex() for raw in _HEADER.unpack_from(frame)[3:])
+    try:
+        if frame_type == FrameType.HELLO:
+            boot_id, lease_reads, port, length = _HELLO.unpack_from(frame, _HEADER.size)
+            text = frame[_HEADER.size + _HELLO.size :]
+            name, _, program = text[length:].partition(b"\0")
+            return Hello(
+                *(cluster_id, sender, to, boot_id.hex(), lease_reads),
+                *(_printable(name), _printable(text[:length]), port),
+                *_program(program),
+            )
+        if frame_type == FrameType.REFUSED:
+            (boot_id,) = _REFUSED.unpack_from(frame, _HEADER.size)
+            reason = _printable(frame[_HEADER.size + _REFUSED.size :])
+            return Refused(cluster_id, sender, to, boot_id.hex(), reason)
+    except struct.error as error:
+        raise FrameError(f"a frame's body is wrong: {error}") from error
+    raise FrameError(f"a frame of type {frame_type} instead of a handshake")
+
+
+def _program(text: bytes) -> tuple[Program, str, str]:
+    """The program that a Hello names, its number and its proof.
+
+    If it names no program, or something odd, it is the first.
+    """
+    level, version, number, proof, protocol = (*_printable(text).split(" "), *[""] * 4)[:5]
+    if not _is_number(level):
+        return FIRST_PROGRAM, "", ""
+    speaks = int(protocol) if _is_number(protocol) else min(int(level), UNTOLD_PROTOCOL_MAX)
+    return Program(int(level), version, speaks), number, proof
+
+
+def _is_number(word: str) -> bool:
+    return word.isascii() and word.isdigit() and len(word) <= 9
+
+
+def _printable(text: bytes) -> str:
+    """Text from a stranger, made safe for a log line and a thread's name."""
+    return "".join(c if c.isprintable() else "?" for c in text.decode(errors="replace"))

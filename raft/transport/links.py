@@ -1,0 +1,528 @@
+"""Links: how messages reach the peers.
+
+Rule 1: a link carries messages one way, over the connection that this server dialled. A peer's
+messages come over the connection that the peer dialled (``raft/transport/listener.py``). So no thread ever
+has to read from a connection while it writes to it.
+Rule 2: a link may lose, delay or reorder messages. It never changes one (``raft/transport/frames.py``).
+Rule 3: silence is no evidence of death. A peer's process counts as dead only if, after its link
+broke, its port refuses connections or another process answers there. Time-outs are the core's
+business.
+Rule 4: that may be wrong, because a firewall refuses too. It is good enough to begin an election, or to
+choose whom to ask. What must not be done while the process lives needs ``PeerLinks.runs``.
+Rule 5: a message that a peer's program can't read never leaves for it, whatever part of this program wants
+to send one (``BROUGHT_BY`` in ``raft/core/messages.py``). The first program ends a connection on which it finds
+such a message, and so the next one.
+
+Each link has a thread, ``raft-peer-<node>``, which dials, shakes hands, and sends whatever takes
+waiting. But a thread that posts a message also sends it, if it can at once: to wake the link's thread
+would cost more.
+
+The callbacks of a link come from its thread.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import select
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from typing import Final
+
+from raft.core.membership import Identity, Member, MemberId, Membership
+from raft.core.messages import FIRST_PROGRAM, Message, Notice, Program
+from raft.transport.event_loop import Loop
+from raft.transport.frames import FrameError, Hello, Refused, encode_message
+from raft.transport.handshake import CONNECT_TIMEOUT_S
+from raft.transport.peer_auth import Trust
+from raft.transport.sockets import (
+    configure,
+    cut,
+    reason,
+    refuse_self_connection,
+    send_without_waiting,
+)
+from raft.util.fatal import Guard
+
+log = logging.getLogger(__name__)
+
+REFUSED: Final = "refused by the peer: "  # begins such a ``last_error``
+QUEUE_MESSAGES_MAX: Final = 256
+NOTICES_BYTES_MAX: Final = 16 << 20  # that wait for a slow peer; more are lost
+BACKOFF_S_MIN: Final = 0.05
+BACKOFF_S_MAX: Final = 1.0
+
+
+class _LinkBrokenError(Exception):
+    """The connection of a link is of no more use; the text says why."""
+
+
+class _Connection:
+    """A connection for sending only: whole frames, by one thread at a time."""
+
+    def __init__(self, sock: socket.socket, stall_s: float) -> None:
+        sock.setblocking(False)
+        self.sock = sock
+        self._stall_s = stall_s
+        self._rest = memoryview(b"")  # of a frame that was sent in part: it must go first
+
+    def try_send(self, frame: bytes) -> bool:
+        """Send it without waiting. False: some of it is left, which ``send_rest`` has to send."""
+        assert not self._rest
+        try:
+            sent = send_without_waiting(self.sock, frame)
+        except OSError:  # no room; or the connection is broken, which ``send_rest`` will find too
+            sent = 0
+        if sent < len(frame):
+            self._rest = memoryview(frame)[sent:]
+        return not self._rest
+
+    @property
+    def has_rest(self) -> bool:
+        """Whether part of a frame still waits."""
+        return bool(self._rest)
+
+    def send_rest(self) -> None:
+        """Wait until it is sent. Raises _LinkBrokenError, also if the peer reads nothing for stall_s."""
+        writable = select.poll()
+        writable.register(self.sock, select.POLLOUT)
+        while self._rest:
+            try:
+                sent = self.sock.send(self._rest)
+            except BlockingIOError:
+                if not writable.poll(self._stall_s * 1000):
+                    text = f"the peer has read nothing for {self._stall_s:g} s"
+                    raise _LinkBrokenError(text) from None
+            except OSError as error:
+                raise _LinkBrokenError(reason(error)) from error
+            else:
+                self._rest = self._rest[sent:]
+
+
+class PeerLink:
+    """Dials one peer, for ever, and sends it what is posted."""
+
+    def __init__(
+        self,
+        me: Identity,
+        peer: Member,
+        loop: Loop,
+        *,
+        address: tuple[str, int],
+        boot_id: str,
+        lease_reads: bool,
+        on_up: Callable[[MemberId], None],
+        on_peer_dead: Callable[[MemberId], None],
+        on_fatal: Callable[[BaseException], None],
+        trust: Trust | None = None,
+        connect: Callable[[tuple[str, int], float], socket.socket] | None = None,
+        handshake_timeout_s: float = 5.0,
+        send_timeout_s: float = 5.0,
+        program: Program = FIRST_PROGRAM,
+    ) -> None:
+        """``address`` is where the peer can dial this server, for its answers.
+
+        ``on_fatal`` gets what a callback raised, just before the thread dies of it.
+        """
+        self.peer = peer
+        self._hello = Hello(
+            *(me.cluster_id, me.member_id, peer.member_id, boot_id, lease_reads, me.node_id),
+            *address,
+            program,
+        )
+        self._on_up = on_up
+        self._on_peer_dead = on_peer_dead
+        self._on_fatal = on_fatal
+        self._trust = trust or Trust()
+        self._connect = connect or self._trust.connect
+        self._handshake_timeout_s = handshake_timeout_s
+        self._send_timeout_s = send_timeout_s
+
+        self._loop = loop  # notices the end of the connection
+        self._trouble = ""  # why the connection is of no more use
+        self._wakeup = threading.Event()  # the thread has something to do
+        # Messages that were posted. A full queue drops its oldest: Raft bears loss.
+        self._queue: deque[Message] = deque(maxlen=QUEUE_MESSAGES_MAX)
+        self._noting = threading.Lock()  # guards the next two
+        self._notices: deque[Notice] = deque()
+        self._notices_bytes = 0
+        self.gaps_count = 0  # how often the peer may have missed notices; any thread may read it
+        self._connection: _Connection | None = None  # while the link is up
+        # Held by the one thread that takes frames and sends them, so that they leave in order, and
+        # to begin or end a connection.
+        self._sending = threading.Lock()
+        # There is something to send. Set before trying _sending, cleared by the thread that holds
+        # it.
+        self._due = False
+        self._last_error = ""
+        self._kicked = False
+        # Guards _closing and _sock, so that ``end`` cuts the socket that is in use.
+        self._lock = threading.Lock()
+        self._closing = False
+        self._sock: socket.socket | None = None
+
+        # The thread owns the rest.
+        self._failures = 0  # attempts in a row, for the pause between them
+        self._peer_boot_id = ""  # of the process that answered last
+        self.program = FIRST_PROGRAM  # what the peer runs; any thread may read it
+        self.is_proved = False  # the peer knows our first secret; any thread may read it
+        self._fate_unknown = False  # the link broke, and we don't know yet whether the peer died
+        self._redialled_s = -BACKOFF_S_MAX  # when a broken link was last dialled without a pause
+        self._thread = threading.Thread(
+            target=self._run, name=f"raft-peer-{peer.node_id}", daemon=True
+        )
+
+    # ---- Any thread ----
+
+    def start(self) -> None:
+        """Begin to dial. If the system has no thread left for that, call it again later."""
+        try:
+            with self._lock:
+                if not (self.has_begun or self._closing):
+                    self._thread.start()
+        except RuntimeError as error:
+            self._note_failure(logging.WARNING, reason(error))
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether ``start`` has found a thread."""
+        return self._thread.ident is not None
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the peer has accepted the connection and nothing has shown that it is broken."""
+        return self._connection is not None
+
+    @property
+    def last_error(self) -> str:
+        """Why the link is down; empty while it is up, and before the first attempt."""
+        return self._last_error
+
+    def post(self, message: Message) -> None:
+        """Send this now or soon. A link that is down drops it."""
+        self.put(message)
+        self.send()
+
+    def put(self, message: Message) -> None:
+        """Queue this: it leaves with the next ``send``. Takes no lock."""
+        if self._connection is not None and self.program.knows(message):
+            self._queue.append(message)
+
+    def tell(self, notice: Notice) -> None:
+        """Send this after the notices before it.
+
+        It is dropped if the link is down, or the peer too slow or too old.
+        """
+        if not self.program.knows(notice):
+            return
+        with self._noting:
+            if self._connection is None:
+                return
+            if self._notices_bytes > NOTICES_BYTES_MAX:
+                self.gaps_count += 1
+                return
+            self._notices.append(notice)
+            self._notices_bytes += len(notice.data)
+        self.send()
+
+    def send(self) -> None:
+        """Send what has gathered, as far as that takes no waiting. The link's own thread does the rest."""
+        self._due = True
+        while self._due and self._connection is not None:
+            # If another thread is sending, it looks at _due once more after it lets go of the lock.
+            if not self._sending.acquire(blocking=False):
+                return
+            try:
+                self._due = False
+                if not self._try_send_all():
+                    self._wakeup.set()
+                    return
+            finally:
+                self._sending.release()
+
+    def _try_send_all(self) -> bool:
+        connection = self._connection
+        if connection is None:
+            return True
+        if connection.has_rest:
+            return False
+        while frame := self._next():
+            if not connection.try_send(frame):
+                return False
+        return True
+
+    def kick(self) -> None:
+        """Dial now, without the rest of the pause: the peer was heard of."""
+        if self._connection is None:
+            self._kicked = True
+            self._wakeup.set()
+
+    def redirect(self, peer: Member) -> None:
+        """Dial the peer at this new address from now on."""
+        with self._lock:
+            self.peer = peer
+            if self._sock is not None:
+                cut(self._sock)
+        self.kick()
+
+    def end(self) -> None:
+        """Break the link and let its thread end, without waiting for that."""
+        with self._lock:
+            self._closing = True
+            if self._sock is not None:
+                cut(self._sock)
+        self._wakeup.set()
+
+    def close(self, timeout_s: float = 2.0) -> None:
+        """``end``, and wait. Not from a callback, nor with a lock that a callback takes."""
+        self.end()
+        if self.has_begun and self._thread is not threading.current_thread():
+            self._thread.join(timeout_s)
+        if self._thread.is_alive():
+            log.warning("peer link does not end node=%s", self.peer.node_id)
+
+    # ---- Thread raft-peer-<node> ----
+
+    def _run(self) -> None:
+        with Guard(self._on_fatal):
+            while not self._closing:
+                if (connection := self._dial()) is not None:
+                    self._use(connection)
+                else:
+                    self._pause()
+
+    def _dial(self) -> _Connection | None:
+        """A connection that the peer has accepted; None if that failed."""
+        self._kicked = False
+        try:
+            sock = self._connect((self.peer.host, self.peer.peer_port), CONNECT_TIMEOUT_S)
+            answer = self._shake_hands(sock)
+        except ConnectionRefusedError as error:
+            self._note_failure(logging.WARNING, reason(error))
+            self._judge("")
+            return None
+        except (OSError, FrameError, ValueError) as error:  # ValueError: not a possible host name
+            self._note_failure(logging.WARNING, reason(error))
+            return None
+        if isinstance(answer, Refused):
+            self._release(sock)
+            self._note_failure(logging.ERROR, REFUSED + answer.reason)
+            self._judge(answer.boot_id)
+            return None
+        self._judge(answer.boot_id)
+        self._peer_boot_id = answer.boot_id
+        self.program = answer.program
+        self.is_proved = answer.is_proved
+        return _Connection(sock, self._send_timeout_s)
+
+    def _shake_hands(self, sock: socket.socket) -> Hello | Refused:
+        with self._lock:
+            self._sock = sock
+            if self._closing:
+                cut(sock)
+        try:
+            refuse_self_connection(sock)
+            configure(sock, self._send_timeout_s)
+            sock.settimeout(self._handshake_timeout_s)
+            answer = self._trust.greet(sock, self._hello, self._handshake_timeout_s)
+            expected = (self._hello.cluster_id, self._hello.to, self._hello.sender)
+            if isinstance(answer, Hello) and answer.ids != expected:
+                raise FrameError("the answer is not from, or not to, the right member")
+        except BaseException:
+            self._release(sock)
+            raise
+        return answer
+
+    def _release(self, sock: socket.socket) -> None:
+        with self._lock:
+            self._sock = None
+            sock.close()
+
+    def _judge(self, boot_id: str) -> None:
+        """Conclude whether the peer's process died, from the process that answers now ("": none).
+
+        A dying process may accept one more connection before its port closes, and then say nothing.
+        So this waits for the first attempt after the break that tells anything.
+        """
+        if self._fate_unknown and boot_id != self._peer_boot_id:
+            log.info("peer process died node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
+            self._on_peer_dead(self.peer.member_id)
+        self._fate_unknown = False
+
+    def _note_failure(self, level: int, text: str) -> None:
+        self._failures += 1
+        if text != self._last_error and not self._closing:
+            self._last_error = text
+            log.log(level, "no link to peer node=%s: %s", self.peer.node_id, text)
+
+    def _pause(self) -> None:
+        until_s = time.monotonic() + backoff_s(self._failures)
+        while (left_s := until_s - time.monotonic()) > 0:
+            self._wakeup.clear()
+            if self._kicked:
+                self._failures = 0
+            if self._kicked or self._closing:
+                return
+            self._wakeup.wait(left_s)
+
+    def _use(self, connection: _Connection) -> None:
+        """Send over the connection until it breaks or the link is closed."""
+        self._last_error = ""
+        # A thread may still send over the last connection: what it is about to take must not vanish,
+        # and nothing for the new one may go there.
+        with self._sending, self._noting:
+            self._queue.clear()
+            self._notices.clear()
+            self._notices_bytes = 0
+            self.gaps_count += 1
+            self._connection = connection
+        log.info("link to peer is up node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
+        self._on_up(self.peer.member_id)
+        self._trouble = ""
+        self._loop.register(connection.sock.fileno(), self._end_use, is_peer=True)
+        try:
+            while not self._closing:
+                self._wakeup.clear()
+                if self._trouble:
+                    raise _LinkBrokenError(self._trouble)
+                with self._sending:
+                    connection.send_rest()
+                self.send()
+                self._wakeup.wait()
+        except _LinkBrokenError as error:
+            self._note_failure(logging.WARNING, str(error))
+        self._loop.unregister(connection.sock.fileno())
+        with self._sending, self._lock:
+            self._connection = self._sock = None
+            connection.sock.close()
+        self._fate_unknown = True
+        # Look at once what became of the peer. But pause if that happened just before: the peer may
+        # accept every connection and then break it.
+        now_s = time.monotonic()
+        if now_s - self._redialled_s >= BACKOFF_S_MAX:
+            self._redialled_s = now_s
+            self._failures = 0
+        else:
+            self._pause()
+
+    def _end_use(self) -> None:
+        """The peer has nothing to say on this connection, so it must have ended. Thread raft-loop."""
+        connection = self._connection
+        if connection is not None and (trouble := _why_readable(connection.sock)):
+            self._loop.unregister(connection.sock.fileno())
+            self._trouble = trouble
+            self._wakeup.set()
+
+    def _next(self) -> bytes:
+        """The next frame; b"" if there is none."""
+        message: Message
+        if self._queue:
+            message = self._queue.popleft()
+        elif self._notices:
+            with self._noting:
+                message = notice = self._notices.popleft()
+                self._notices_bytes -= len(notice.data)
+        else:
+            return b""
+        return encode_message(self._hello.cluster_id, message)
+
+
+def backoff_s(failures: int) -> float:
+    """The pause after this many failures in a row: it doubles, with jitter, up to BACKOFF_S_MAX."""
+    doubled_s = BACKOFF_S_MIN * 2.0 ** min(failures - 1, 10)
+    return min(doubled_s, BACKOFF_S_MAX) * random.uniform(0.5, 1.0)
+
+
+def _why_readable(sock: socket.socket) -> str:
+    """Why there is an event on a connection over which the peer has nothing to say; "" if there is none."""
+    try:
+        return "the peer sent what it must not" if sock.recv(1) else "the peer closed it"
+    except BlockingIOError:
+        return ""  # the event was that of an earlier connection with the same number
+    except OSError as error:
+        return reason(error)
+
+
+# ---- All links ---------------------------------------------------------------------------------
+
+
+class PeerLinks(dict[MemberId, PeerLink]):
+    """The links by their peers' ids, and what is known of the peers' processes.
+
+    It has no lock of its own: the caller's guards it. Some methods return a call that changes a
+    link; make that call after letting go of the lock.
+    """
+
+    def __init__(self, make: Callable[[Member], PeerLink]) -> None:
+        super().__init__()
+        self._make = make
+        self.connected: dict[
+            MemberId, str
+        ] = {}  # peers with a connection to us, and their boot ids
+        self.dead: set[MemberId] = set()  # peers whose port refuses, or is another process's
+        self.programs: dict[MemberId, Program] = {}  # what each ran when it was last heard of
+        self._due: list[PeerLink] = []
+
+    def is_alive(self, member_id: MemberId, *, but_for: str) -> bool:
+        """Whether a connection shows that this peer runs, as another process than ``but_for``.
+
+        A connection from a machine that has lost power may still look open, although the peer's
+        port has shown by now that the process is gone.
+        """
+        if member_id in self.dead:
+            return False
+        boot_id = self.connected.get(member_id)
+        if boot_id is None:
+            return member_id in self and self[member_id].is_up
+        return boot_id != but_for
+
+    def program_of(self, member_id: MemberId) -> Program:
+        """The program that this peer ran when it was last heard of."""
+        return self.programs.get(member_id, FIRST_PROGRAM)
+
+    def is_gone(self, member_id: MemberId) -> bool:
+        """Whether its process seems dead: its port and its connection to us both say so."""
+        return member_id in self.dead and member_id not in self.connected
+
+    def runs(self, member_id: MemberId, boot_id: str) -> bool | None:
+        """Whether this process of a peer still runs; None if that can't be known.
+
+        Only another process of this peer shows that it has ended. A port that refuses does not.
+        """
+        connected = self.connected.get(member_id)
+        return None if connected is None else connected == boot_id
+
+    def to(self, peer: Member) -> Callable[[], None]:
+        """A peer was heard of at this address; returns the call that makes its link go there."""
+        link = self.get(peer.member_id)
+        if link is None:
+            link = self[peer.member_id] = self._make(peer)
+            return link.start
+        if (link.peer.host, link.peer.peer_port) == (peer.host, peer.peer_port):
+            return link.kick
+        return partial(link.redirect, peer)
+
+    def put(self, messages: Iterable[Message]) -> None:
+        """Queue these. One without a link is lost."""
+        for message in messages:
+            if (link := self.get(message.to)) is not None:
+                link.put(message)
+                self._due.append(link)
+
+    def take_due(self) -> Sequence[PeerLink]:
+        """The links with queued messages. Call ``send`` on each, after letting go of the lock."""
+        due, self._due = self._due, []
+        return due
+
+    def end_others(
+        self, membership: Membership, needed: Collection[MemberId | None]
+    ) -> list[Callable[[], None]]:
+        """Drop the links to all but members and ``needed``; returns the calls that end them."""
+        if len(self) < len(membership.members):
+            return []  # the usual case: a link to each other member
+        others = [i for i in self if i not in needed and membership.get(i) is None]
+        return [self.pop(member_id).end for member_id in others]

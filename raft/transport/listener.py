@@ -1,0 +1,429 @@
+"""The peer port.
+
+Rule 1: bytes that are not a whole, valid frame close their connection, and do no other harm.
+Rule 2: a caller that has not said its name costs little: few such connections, little memory, and a
+time limit.
+
+Threads: ``accept-peers``; ``greet-peer`` for each connection, until its caller has said its name; then
+``raft-loop``, which reads for all, and calls the handler. The other end of each connection is a
+PeerLink (``raft/transport/links.py``).
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+from raft.core.membership import Identity, MemberId
+from raft.core.messages import ANY_PROGRAM, Message, Program
+from raft.transport.event_loop import Loop
+from raft.transport.frames import (
+    FrameDecoder,
+    FrameError,
+    FrameType,
+    Hello,
+    Refused,
+    encode_handshake,
+    encode_text,
+)
+from raft.transport.handshake import NO_CLUSTER, receive_handshake, receive_text
+from raft.transport.peer_auth import Trust
+from raft.transport.sockets import Receiver, configure, cut, has_ended, reason
+from raft.transport.tls import TlsSocket
+from raft.util.fatal import Guard
+
+log = logging.getLogger(__name__)
+
+RECEIVE_BYTES: Final = 256 << 10
+UNIDENTIFIED_MAX: Final = 64  # connections whose callers have not said their names yet
+# Connections whose callers have introduced themselves: more than any sensible cluster has members.
+SENDERS_MAX: Final = 64
+ACCEPT_PAUSE_S: Final = 1.0
+NUMBER: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # or an id
+
+
+class PeerHandler(Protocol):
+    """Hears the peers, mostly on the thread ``raft-loop``."""
+
+    @property
+    def identity(self) -> Identity:
+        """The ids of this server."""
+
+    def on_connected(self, hello: Hello) -> None:
+        """A peer has dialled. It may dial anew without an ``on_disconnected`` between."""
+
+    def on_disconnected(self, member_id: MemberId) -> None:
+        """The last connection from a peer is gone."""
+
+    def on_messages(self, messages: Sequence[Message]) -> None:
+        """All messages that one look at a peer's socket has brought."""
+
+    def on_bytes(self, member_id: MemberId) -> None:
+        """A look at this peer's socket has brought some of a message, and no whole one."""
+
+
+@dataclass(eq=False, slots=True)
+class _Inbound:
+    """A connection that a peer has dialled, or anybody else."""
+
+    sock: socket.socket
+    host: str
+    greeter: threading.Thread | None = None
+    # After the handshake:
+    hello: Hello | None = None
+    is_proved: bool = False  # the caller knows the cluster's secret
+    decoder: FrameDecoder = field(init=False)
+
+
+class PeerListener:
+    """Listens for peers from its creation on, and talks to them after ``start``."""
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        *,
+        boot_id: str,
+        lease_reads: bool,
+        on_fatal: Callable[[BaseException], None],
+        handshake_timeout_s: float = 5.0,
+        program: Program = ANY_PROGRAM,
+        trust: Trust | None = None,
+    ) -> None:
+        """Binds the address at once, so that a port in use is noticed early. Raises AddressError.
+
+        Callers then wait for ``introduce`` or ``start``. ``on_fatal`` gets what the handler raised,
+        just before the thread dies of it.
+        """
+        self.trust = trust or Trust()
+        self._listening = self.trust.transport.listen(host, port)
+        self._boot_id = boot_id
+        self._lease_reads = lease_reads
+        self._program = program
+        self._on_fatal = on_fatal
+        self._handshake_timeout_s = handshake_timeout_s
+        self.loop = Loop(on_fatal)  # reads for all peers, and for whom the handler wants
+        self._receiver = Receiver(RECEIVE_BYTES)  # used by ``loop`` alone
+        self._acceptor: threading.Thread | None = None
+        self._me = Identity("", "", "")  # these two are set before the acceptor starts
+        self._on_invited: Callable[[str], None] | None = None
+        # Answers a question of a node that has proved to belong to the cluster, or to be let in.
+        self.on_question: Callable[[bytes], bytes] = _no_answer
+        self._handler: PeerHandler | None = None  # set before _started
+        self._started = threading.Event()  # or closed
+        # Held while the handler learns that a connection has come or gone, so that it learns all of
+        # this in order. Lock order: that of the loop > _reporting > _lock, and > whatever the handler
+        # takes.
+        self._reporting = threading.Lock()
+        # Guards the following fields. Also held to close a socket, so that ``cut`` never meets a
+        # closed one.
+        self._lock = threading.Lock()
+        self._closing = False
+        self._connections: set[_Inbound] = set()
+        self._unidentified: dict[_Inbound, None] = {}  # the oldest first
+        self._by_sender: dict[MemberId, _Inbound] = {}
+        self._logged: dict[str, str] = {}  # the last complaint about each caller
+
+    # ---- Thread main ----
+
+    @property
+    def address(self) -> tuple[str, int]:
+        """The host and port that it listens on."""
+        host, port = self._listening.getsockname()[:2]
+        return host, port
+
+    def introduce(self, me: Identity, on_invited: Callable[[str], None] | None = None) -> None:
+        """Begin to answer callers that ask who listens here; peers go on waiting for ``start``.
+
+        A cluster asks this before it lets a new node in. Its leader then dials the node: so
+        ``on_invited`` is called with the id of its cluster, and may call ``start``.
+        """
+        self._me = me
+        self._on_invited = on_invited
+        self._acceptor = threading.Thread(target=self._accept_all, name="accept-peers", daemon=True)
+        self._acceptor.start()
+
+    def start(self, handler: PeerHandler) -> None:
+        """Let peers in. The handler's cluster is founded or joined by now."""
+        assert handler.identity.cluster_id
+        self._handler = handler
+        self.loop.start()
+        self._started.set()
+        if self._acceptor is None:
+            self.introduce(handler.identity)
+
+    def close(self, timeout_s: float = 2.0) -> None:
+        """Close the port and all connections, without a call of the handler."""
+        with self._lock:
+            self._closing = True
+            connections = list(self._connections)
+            for inbound in connections:
+                cut(inbound.sock)
+            threads = [i.greeter for i in connections if i.greeter is not None]
+        self._started.set()
+        cut(self._listening)  # which ends a call of accept
+        if self._acceptor is not None:
+            threads.append(self._acceptor)
+        deadline_s = time.monotonic() + timeout_s
+        for thread in threads:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, deadline_s - time.monotonic()))
+        if self._acceptor is None or not self._acceptor.is_alive():
+            self._listening.close()
+        if left := [thread.name for thread in threads if thread.is_alive()]:
+            log.warning("threads do not end names=%s", ",".join(left))
+        self.loop.close()
+        for inbound in connections:
+            inbound.sock.close()
+
+    # ---- Thread accept-peers ----
+
+    def _accept_all(self) -> None:
+        with Guard(self._on_fatal):
+            while not self._closing:
+                self._accept()
+
+    def _accept(self) -> None:
+        try:
+            sock, (host, *_) = self._listening.accept()
+        except (ConnectionAbortedError, TimeoutError):
+            return  # the caller has hung up already, or there was none
+        except OSError as error:  # no file descriptors left, most likely
+            self._rest(error)
+            return
+        inbound = _Inbound(sock, host)
+        inbound.greeter = threading.Thread(
+            target=self._greet, args=(inbound,), name="greet-peer", daemon=True
+        )
+        try:
+            with self._lock:
+                if self._closing:
+                    sock.close()
+                    return
+                # Members say their names at once. So the caller that has waited longest is no
+                # member.
+                if len(self._unidentified) >= UNIDENTIFIED_MAX:
+                    oldest = next(iter(self._unidentified))
+                    del self._unidentified[oldest]
+                    cut(oldest.sock)
+                inbound.greeter.start()
+                self._connections.add(inbound)
+                self._unidentified[inbound] = None
+        except RuntimeError as error:  # no threads left: the peer dials again
+            sock.close()
+            self._rest(error)
+
+    def _rest(self, error: Exception) -> None:
+        """The system has run out of something. To try again at once would only keep it busy."""
+        if not self._closing:
+            log.warning("cannot accept a peer: %s", error)
+            time.sleep(ACCEPT_PAUSE_S)
+
+    # ---- Threads greet-peer ----
+
+    def _greet(self, inbound: _Inbound) -> None:
+        with Guard(self._on_fatal):
+            hello = self._identify(inbound)
+            if hello is None or self._handler is None:
+                self._end(inbound)
+                return
+            self._begin(inbound, hello, self._handler)
+            early = b""
+            if isinstance(inbound.sock, TlsSocket):
+                # The first messages may have come with the end of the handshake, so no poll sees them.
+                with suppress(OSError):
+                    early = inbound.sock.recv_all(may_wait=False)
+            if not early or self._take_in(inbound, early):
+                self.loop.register(
+                    inbound.sock.fileno(), partial(self._read, inbound), is_peer=True
+                )
+
+    def _identify(self, inbound: _Inbound) -> Hello | None:
+        """The caller's Hello if it is accepted. None if not; the caller then knows why."""
+        me, timeout_s = self._me, self._handshake_timeout_s
+        try:
+            configure(inbound.sock, timeout_s)
+            sock = self.trust.accept(inbound.sock, timeout_s)
+            with self._lock:
+                inbound.sock = sock
+                if self._closing:
+                    cut(sock)
+            hello = receive_handshake(sock, timeout_s)
+            if isinstance(hello, Refused):
+                raise FrameError("a refusal instead of a Hello")
+            if hello.cluster_id == NO_CLUSTER:
+                answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
+                # Who listens is asked of strangers too, and they could pass that handshake on to here.
+                if self.trust.answer(sock, hello, answer, timeout_s) and hello.to == NO_CLUSTER:
+                    self._answer_question(sock, answer)
+                return None
+            is_invited = hello.to == me.member_id and self._take_invitation(inbound, hello)
+            if not self._started.wait(self._handshake_timeout_s) or self._handler is None:
+                raise TimeoutError("this node has not joined its cluster yet")
+            me = self._handler.identity
+            ids = (me.cluster_id, me.member_id, hello.sender)
+            objection = self._objection(hello, me)
+            if objection is not None:
+                self._log_change(hello.sender, f"refused a peer node={hello.node_id}: {objection}")
+                sock.sendall(encode_handshake(Refused(*ids, self._boot_id, objection)))
+                return None
+            if not is_invited:
+                inbound.is_proved = self.trust.answer(sock, hello, self._hello(ids, me), timeout_s)
+            sock.settimeout(None)
+        except (OSError, FrameError) as error:
+            self._log_change(inbound.host, f"no peer from={inbound.host}: {reason(error)}")
+            return None
+        return hello
+
+    def _take_invitation(self, inbound: _Inbound, hello: Hello) -> bool:
+        """If this node is new, answer the leader that dials it, and enter its cluster. False: it is not."""
+        if self._on_invited is None or self._started.is_set():
+            return False
+        # The proof comes first, or a stranger could take this node for good.
+        answer = self._hello((hello.cluster_id, hello.to, hello.sender), self._me)
+        inbound.is_proved = self.trust.answer(
+            inbound.sock, hello, answer, self._handshake_timeout_s
+        )
+        if not inbound.is_proved and self.trust.is_required():
+            raise FrameError("it does not prove that it knows the cluster's secret")
+        self._on_invited(hello.cluster_id)
+        return True
+
+    def _answer_question(self, sock: socket.socket, me: Hello) -> None:
+        try:
+            question = receive_text(sock, FrameType.QUESTION, self._handshake_timeout_s)
+        except ConnectionError:
+            return  # it has hung up
+        sock.sendall(encode_text(FrameType.ANSWER, me.ids, self.on_question(question)))
+
+    def _hello(self, ids: tuple[str, MemberId, MemberId], me: Identity) -> Hello:
+        return Hello(*ids, self._boot_id, self._lease_reads, me.node_id, program=self._program)
+
+    def _objection(self, hello: Hello, me: Identity) -> str | None:
+        """Why this caller is no peer of ours, and what to do about it; None if it is one."""
+        mine = f"{me.node_id} is member {me.member_id} of cluster {me.cluster_id}"
+        if hello.cluster_id != me.cluster_id:
+            return f"{mine}, not of cluster {hello.cluster_id}; check the addresses of both"
+        if hello.to != me.member_id:
+            return (
+                f"{mine}, not member {hello.to}: a node that has lost its data directory joins as a new "
+                "member, and replaces the old one of the same name. Remove an old one of another name"
+            )
+        if hello.sender == me.member_id:
+            return f"{mine}, so no other node can be that member: never start a copy of a data directory"
+        if not hello.number and self.trust.is_required():
+            if hello.program.protocol < self._program.protocol:
+                return (
+                    f"{hello.node_id} runs program {hello.program.version}, which can't prove that it "
+                    f"belongs here: start version {self._program.version}"
+                )
+            return f"{hello.node_id} does not prove that it knows the cluster's secret{self.trust.hint}"
+        if hello.lease_reads != self._lease_reads:
+            modes = {True: "lease", False: "quorum"}
+            return (
+                f"{me.node_id} runs in read mode {modes[self._lease_reads]}, {hello.node_id} "
+                f"in {modes[hello.lease_reads]}; start all nodes with the same read mode"
+            )
+        with self._lock:
+            older = self._by_sender.get(hello.sender)
+            if older is None and len(self._by_sender) >= SENDERS_MAX:
+                return f"{me.node_id} has connections from {SENDERS_MAX} members already"
+            if (
+                older
+                and older.hello
+                and older.hello.boot_id != hello.boot_id
+                and not has_ended(older.sock)
+            ):
+                return (
+                    f"another process at {older.host} already runs as member {hello.sender}: never start a "
+                    "copy of a data directory"
+                )
+        return None
+
+    def _begin(self, inbound: _Inbound, hello: Hello, handler: PeerHandler) -> None:
+        with self._reporting:
+            with self._lock:
+                self._unidentified.pop(inbound, None)
+                older = self._by_sender.get(hello.sender)
+                inbound.hello = hello
+                inbound.decoder = FrameDecoder(hello.cluster_id, sender=hello.sender, to=hello.to)
+                self._by_sender[hello.sender] = inbound
+                self._logged.pop(hello.sender, None)
+                if older is not None:
+                    cut(older.sock)
+            handler.on_connected(hello)
+
+    # ---- Thread raft-loop ----
+
+    def _read(self, inbound: _Inbound) -> None:
+        try:
+            data = self._receiver.receive(inbound.sock)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data:
+            self._end(inbound)
+        else:
+            self._take_in(inbound, data)
+
+    def _take_in(self, inbound: _Inbound, data: bytes) -> bool:
+        """Give the handler what these bytes complete. False: they are no good, so the connection ends."""
+        hello, decoder, handler = inbound.hello, inbound.decoder, self._handler
+        assert hello is not None
+        assert handler is not None
+        messages: list[Message] = []
+        try:
+            if not inbound.is_proved and self.trust.is_required():
+                raise FrameError("proofs are needed now")
+            decoder.feed(data)
+            try:
+                messages.extend(decoder.take())
+            finally:
+                if messages:
+                    handler.on_messages(messages)
+        except FrameError as error:
+            log.warning("peer connection closed node=%s: %s", hello.node_id, error)
+            self._end(inbound)
+            return False
+        if not messages and decoder.has_partial:
+            handler.on_bytes(hello.sender)
+        return True
+
+    def _end(self, inbound: _Inbound) -> None:
+        self.loop.unregister(inbound.sock.fileno())
+        with self._reporting:
+            with self._lock:
+                self._connections.discard(inbound)
+                self._unidentified.pop(inbound, None)
+                inbound.sock.close()
+                hello = inbound.hello
+                if hello is None or self._by_sender.get(hello.sender) is not inbound:
+                    return  # the handler never heard of it, or has a newer one from this peer
+                del self._by_sender[hello.sender]
+                if self._closing or self._handler is None:
+                    return
+            self._handler.on_disconnected(hello.sender)
+
+    def _log_change(self, who: str, text: str) -> None:
+        """Log what is wrong with a caller, but only once while it tries again and again."""
+        what = NUMBER.sub("", text)  # a stranger could send other numbers each time
+        with self._lock:
+            if self._closing or self._logged.get(who) == what:
+                return
+            if len(self._logged) >= SENDERS_MAX:
+                self._logged.clear()
+            self._logged[who] = what
+        log.warning("%s", text)
+
+
+def _no_answer(question: bytes) -> bytes:
+    return b""

@@ -1,0 +1,165 @@
+"""How nodes prove that they belong to one cluster.
+
+They share a secret. Each side sends a number that it has just drawn, and gets back a hash of both
+numbers that only somebody who knows the secret can make. So the secret itself never travels, and an
+answer that somebody has heard is of no use another time:
+
+    caller       Hello, its number
+    listener     Hello, its number, its proof
+    caller       Hello, its proof
+
+With TLS all of this is encrypted, and both sides show a certificate first. A certificate alone does
+not make a node: clients may have one of the same authority.
+
+A node may know several secrets, while they are renewed: it proves the first, and believes all.
+The first program proves nothing. It is believed until ``is_required`` says otherwise.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from raft.transport.frames import FrameError, Hello, Refused, encode_handshake
+from raft.transport.handshake import receive_handshake
+from raft.transport.sockets import TCP, Transport
+from raft.transport.tls import HELLO_BYTE, Certificates, TlsSocket
+
+NUMBER_BYTES: Final = 16
+
+
+class StrangerError(FrameError):
+    """The other side does not know the secret."""
+
+
+def _no_secrets() -> Sequence[bytes]:
+    return ()
+
+
+def _never() -> bool:
+    return False
+
+
+class Trust:
+    """What a node knows to prove, and what it asks of others. By default nothing."""
+
+    def __init__(
+        self,
+        known_secrets: Callable[[], Sequence[bytes]] = _no_secrets,
+        is_required: Callable[[], bool] = _never,
+        certificates: Certificates | None = None,
+        *,
+        is_tls_optional: bool = False,
+        hint: str = "",
+        transport: Transport = TCP,
+    ) -> None:
+        """``hint`` tells people what to do about a secret that does not fit."""
+        self._known_secrets = known_secrets
+        self.is_required = is_required
+        self._certificates = certificates
+        self._is_tls_optional = is_tls_optional
+        self.hint = hint
+        self.transport = transport
+
+    @property
+    def speaks_tls(self) -> bool:
+        """Whether this node has a certificate."""
+        return self._certificates is not None
+
+    def trouble(self, now_s: float) -> str:
+        """Why other nodes refuse this node's certificate, or soon will; "" if all is well."""
+        return "" if self._certificates is None else self._certificates.trouble(now_s)
+
+    # ---- The side that calls ----
+
+    def connect(self, address: tuple[str, int], timeout_s: float) -> socket.socket:
+        """A connection to another node. Raises OSError."""
+        sock = self.transport.dial(address, timeout_s)
+        if self._certificates is None:
+            return sock
+        try:
+            encrypted = TlsSocket(sock, self._certificates.for_peers(), hostname=address[0])
+            sock = encrypted
+            encrypted.shake_hands(timeout_s)
+        except OSError:
+            sock.close()
+            if not self._is_tls_optional:
+                raise
+            return self.transport.dial(address, timeout_s)
+        return sock
+
+    def greet(
+        self, sock: socket.socket, hello: Hello, timeout_s: float, *, must_prove: bool = False
+    ) -> Hello | Refused:
+        """Say who calls, and return the answer. Raises OSError, FrameError or StrangerError.
+
+        The answer's ``is_proved`` tells whether the listener knows our first secret.
+        """
+        known = self._known_secrets()
+        hello = replace(hello, number=secrets.token_hex(NUMBER_BYTES) if known else "")
+        sock.sendall(encode_handshake(hello))
+        answer = receive_handshake(sock, timeout_s)
+        if isinstance(answer, Refused):
+            return answer
+        if known and answer.number:
+            for secret in known:
+                if _is_same(answer.proof, _proof(secret, "listener", hello, answer)):
+                    proof = _proof(secret, "caller", hello, answer)
+                    sock.sendall(encode_handshake(replace(hello, proof=proof)))
+                    return replace(answer, is_proved=secret == known[0])
+        if must_prove or self.is_required():
+            raise StrangerError(f"{answer.node_id or 'it'} has another cluster secret{self.hint}")
+        if known and answer.number:  # it waits for a proof
+            sock.sendall(encode_handshake(replace(hello, proof="")))
+        return answer
+
+    # ---- The side that listens ----
+
+    def accept(self, sock: socket.socket, timeout_s: float) -> socket.socket:
+        """The connection of a caller, encrypted if it has to be. Raises OSError or FrameError."""
+        if self._certificates is None:
+            return sock
+        sock.settimeout(timeout_s)
+        if sock.recv(1, socket.MSG_PEEK) == HELLO_BYTE:
+            encrypted = TlsSocket(sock, self._certificates.for_callers())
+            encrypted.shake_hands(timeout_s)
+            return encrypted
+        if self._is_tls_optional:
+            return sock
+        raise FrameError("it does not speak TLS")
+
+    def answer(self, sock: socket.socket, hello: Hello, answer: Hello, timeout_s: float) -> bool:
+        """Answer a caller; returns whether it has proved that it belongs to the cluster.
+
+        Raises OSError, FrameError or StrangerError.
+        """
+        known = self._known_secrets()
+        if not hello.number or not known:
+            sock.sendall(encode_handshake(answer))
+            return False
+        answer = replace(answer, number=secrets.token_hex(NUMBER_BYTES))
+        answer = replace(answer, proof=_proof(known[0], "listener", hello, answer))
+        sock.sendall(encode_handshake(answer))
+        reply = receive_handshake(sock, timeout_s)
+        if isinstance(reply, Hello) and any(
+            _is_same(reply.proof, _proof(secret, "caller", hello, answer)) for secret in known
+        ):
+            return True
+        if self.is_required():
+            raise StrangerError(f"{hello.node_id} has another cluster secret{self.hint}")
+        return False
+
+
+def _proof(secret: bytes, side: str, hello: Hello, answer: Hello) -> str:
+    """What only somebody who knows the secret can say, and only in this handshake."""
+    told = (side, hello.number, answer.number, *hello.ids, hello.boot_id, answer.boot_id)
+    return hmac.digest(secret, " ".join(told).encode(), "sha256").hex()
+
+
+def _is_same(told: str, proof: str) -> bool:
+    """As bytes: ``compare_digest`` raises an error for a text that is not ASCII."""
+    return hmac.compare_digest(told.encode(), proof.encode())

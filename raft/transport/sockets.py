@@ -1,0 +1,248 @@
+"""Listens on addresses, notices dead connections, sends without waiting.
+
+Peers use these, and a program that serves clients can use them too. No thread belongs to this
+module.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import select
+import socket
+from typing import Any, Final, Protocol
+
+from raft.transport.tls import TlsSocket
+from raft.util.libc import DONT_WAIT, IS_LINUX, Space, send_now
+
+ACCEPT_LOOK_S = 0.5
+# Connections that wait to be accepted. Python's default of 128 refuses a burst, such as the workers of
+# a reloaded web server. The kernel lowers it to net.core.somaxconn.
+LISTEN_BACKLOG = 1024
+# What the kernel tells of a connection: tcp_info in tcp(7), tcp_connection_info in netinet/tcp.h of
+# macOS. The first byte is the state.
+TCP_INFO, ESTABLISHED = (socket.TCP_INFO, 1) if IS_LINUX else (0x106, 4)
+KEEP_IDLE = socket.TCP_KEEPIDLE if IS_LINUX else 0x10  # TCP_KEEPALIVE of macOS
+_DROP_TIME = 0x80  # TCP_RXT_CONNDROPTIME of macOS: TCP_USER_TIMEOUT in seconds
+
+# ---- Listening ---------------------------------------------------------------------------------
+
+
+class Listening(Protocol):
+    """What a node uses of a socket that listens."""
+
+    def accept(self) -> tuple[socket.socket, Any]: ...
+
+    def getsockname(self) -> Any: ...
+
+    def shutdown(self, how: int, /) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class Transport(Protocol):
+    """How nodes reach each other: by ``TCP``, or in the memory of a test (``raft/testing.py``)."""
+
+    def listen(self, host: str, port: int) -> Listening:
+        """Raises AddressError."""
+
+    def dial(self, address: tuple[str, int], timeout_s: float) -> socket.socket:
+        """Raises OSError; ConnectionRefusedError only if nobody listens there."""
+
+
+class AddressError(Exception):
+    """Nobody can listen on this address; the message says why."""
+
+
+class AddressMissingError(AddressError):
+    """This host lacks the address, or does not know the name. At boot both may come late."""
+
+
+class PortTakenError(AddressError):
+    """Another socket has the port. Its process may be about to end."""
+
+    def __init__(self, text: str, port: int) -> None:
+        super().__init__(text)
+        self.port = port
+
+
+def bind(host: str, port: int) -> socket.socket:
+    """A socket that is bound to the address and does not listen yet. Raises AddressError."""
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except socket.gaierror as error:
+        text = f"can't listen on {host}: no address is known for that name ({error.strerror})"
+        raise AddressMissingError(text) from error
+    # A name such as localhost may have addresses of both kinds. Then IPv4 is what people expect.
+    family, _, _, _, address = min(found, key=lambda each: each[0] != socket.AF_INET)
+    sock = socket.socket(family, socket.SOCK_STREAM)
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            # "::" then takes IPv4 connections as well, on hosts that can do that.
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        sock.bind(address)
+    except OSError as error:
+        sock.close()
+        raise _address_error(host, port, error) from error
+    return sock
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """A socket that listens on the address. Raises AddressError."""
+    sock = bind(host, port)
+    try:
+        sock.listen(LISTEN_BACKLOG)
+    except OSError as error:  # two sockets can bind the same port, but only one can listen
+        sock.close()
+        raise _address_error(host, port, error) from error
+    return sock
+
+
+def _address_error(host: str, port: int, error: OSError) -> AddressError:
+    text = f"can't listen on {host}:{port}: "
+    if error.errno == errno.EADDRINUSE:
+        return PortTakenError(f"{text}the port is in use", port)
+    if error.errno == errno.EADDRNOTAVAIL:
+        return AddressMissingError(f"{text}this host does not have that address")
+    return AddressError(f"{text}{error.strerror}")
+
+
+# ---- The life of a connection ------------------------------------------------------------------
+
+
+def dial(address: tuple[str, int], timeout_s: float) -> socket.socket:
+    """A connection that sends without delay. Raises OSError.
+
+    Else the system holds back a second small message until the first is confirmed: for 40 ms.
+    """
+    sock = socket.create_connection(address, timeout_s)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return sock
+
+
+class _Tcp:
+    """The transport between machines."""
+
+    dial = staticmethod(dial)
+
+    def listen(self, host: str, port: int) -> Listening:
+        sock = listen(host, port)
+        if not IS_LINUX:
+            sock.settimeout(ACCEPT_LOOK_S)  # elsewhere no cut ends a call of accept
+        return sock
+
+
+TCP: Final[Transport] = _Tcp()
+
+
+def configure(sock: socket.socket, silence_s: float, unread_s: float = 0) -> None:
+    """Send without delay, and give the other side up once its host is silent for ``silence_s``.
+
+    To Linux a host that reads nothing is silent too. It has ``unread_s`` if that is longer.
+    """
+    if sock.family == socket.AF_UNIX:
+        return  # nothing is delayed there, and the other side's end is always noticed
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    # TCP repeats a lost packet at ever longer intervals, up to two minutes. After a partition the
+    # connection would stay mute long after the network has healed, so give it up and dial anew.
+    user_timeout_s = max(silence_s, unread_s)
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(user_timeout_s * 1000))
+    elif not IS_LINUX:
+        sock.setsockopt(socket.IPPROTO_TCP, _DROP_TIME, math.ceil(user_timeout_s))
+    # A machine that loses power closes nothing, and neither does a router that forgets a
+    # connection. If we send nothing ourselves, only keepalive shows that the other side is gone.
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    interval_s = max(1, int(silence_s / 5))
+    sock.setsockopt(socket.IPPROTO_TCP, KEEP_IDLE, 2 * interval_s)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval_s)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+
+
+def refuse_self_connection(sock: socket.socket) -> None:
+    """Raises ConnectionRefusedError if the socket is connected to itself.
+
+    Dialling a port of this host on which nobody listens can do that: the kernel may pick the same
+    port for the near end. It would then be taken when its owner wants to listen on it.
+    """
+    if sock.family != socket.AF_UNIX and sock.getsockname() == sock.getpeername():
+        raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+
+
+def cut(sock: socket.socket | Listening) -> None:
+    """End a connection that another thread uses. That thread notices, and closes the socket."""
+    with contextlib.suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)
+
+
+def has_ended(sock: socket.socket) -> bool:
+    """Whether the other side has closed the connection, even if its thread has yet to notice."""
+    try:
+        return not sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return False
+    except OSError:
+        return True
+
+
+def has_closed(sock: socket.socket) -> bool:
+    """Whether the other side has closed its direction, or all of the connection.
+
+    Unlike a poll, this is not misled by what this side has shut down. On a Unix socket only the end
+    of both directions is seen.
+    """
+    try:
+        if sock.family == socket.AF_UNIX:
+            watch = select.poll()
+            # macOS tells of the end only if it is asked for something.
+            watch.register(sock, select.POLLOUT)
+            return any(events & (select.POLLHUP | select.POLLERR) for _, events in watch.poll(0))
+        return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0] != ESTABLISHED
+    except (OSError, ValueError):
+        return True
+
+
+def sends_no_more(sock: socket.socket) -> bool:
+    """Whether the other side will send no more, even if what it has sent is not read yet.
+
+    Also if this side hears it no more.
+    """
+    if not IS_LINUX:
+        return has_ended(sock) or has_closed(sock)
+    watch = select.poll()
+    watch.register(sock, select.POLLRDHUP)
+    return bool(watch.poll(0))
+
+
+def reason(error: Exception) -> str:
+    """An error in a few words, for the log."""
+    return getattr(error, "strerror", None) or str(error) or type(error).__name__
+
+
+# ---- Sending and receiving ---------------------------------------------------------------------
+
+
+def send_without_waiting(sock: socket.socket, data: bytes) -> int:
+    """Send what the kernel takes at once; returns how many bytes. Raises OSError."""
+    if sock.__class__ is TlsSocket:
+        return sock.send(data, DONT_WAIT)
+    return send_now(sock, data)
+
+
+class Receiver:
+    """Receives what has arrived, on any socket. One thread at a time uses it."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._space = Space(bytes_max)
+
+    def receive(self, sock: socket.socket) -> bytes:
+        """The bytes that have arrived; b"" at the end.
+
+        Raises OSError, and BlockingIOError if there are none yet.
+        """
+        data = self._space.receive_now(sock)
+        return sock.decrypted(data) if sock.__class__ is TlsSocket else data

@@ -1,0 +1,430 @@
+"""TLS on a socket that behaves as a plain one.
+
+Python's own ``ssl.SSLSocket`` can't be read and written by two threads at a time, and here they are.
+So the TLS engine works in memory, under a lock that no one holds while the network is slow, and the
+bytes go through the socket as always.
+
+Rule 1: whoever receives gets all that has been decrypted. Nobody is woken for bytes that wait here.
+Rule 2: ``send`` returns how many bytes have left, as always. The engine can't give back what it has
+encrypted. If a part of that does not leave at once, the last byte counts as not sent. The caller
+sends it again with the rest, and it is dropped.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from raft.util.libc import DONT_WAIT, send_now
+from raft.util.text_file import without_mark
+
+RENEWED_BEFORE: Final = 0.1  # of a certificate's life is left: else somebody has forgotten it
+AUTHORITY_RENEWED_BEFORE_S: Final = 30 * 86400.0  # at most: it may live for decades
+WRONG_PURPOSE: Final = 26  # X509_V_ERR_INVALID_PURPOSE
+HELLO_BYTE: Final = b"\x16"  # every TLS connection begins with it, and no frame or request
+_RECORD_BYTES: Final = 16 * 1024
+_CHUNK_BYTES: Final = 64 * 1024
+
+
+class TlsSocket(socket.socket):
+    """Takes over a connected socket."""
+
+    def __init__(
+        self, sock: socket.socket, context: ssl.SSLContext, *, hostname: str | None = None
+    ) -> None:
+        """``hostname`` is that of the server, if this side is the client. ``shake_hands`` has to follow."""
+        timeout_s = sock.gettimeout()
+        super().__init__(sock.family, sock.type, sock.proto, fileno=sock.detach())
+        self.settimeout(timeout_s)
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._engine = context.wrap_bio(
+            self._incoming, self._outgoing, server_side=hostname is None, server_hostname=hostname
+        )
+        self._lock = threading.Lock()  # guards the engine
+        self._sending = threading.Lock()  # held by whoever sends, also while the network is slow
+        self._rest = b""  # encrypted, and yet to be sent
+        self._is_byte_owed = False  # rule 2
+
+    def shake_hands(self, timeout_s: float) -> None:
+        """Raises OSError, of which ssl.SSLError is a kind."""
+        deadline_s = time.monotonic() + timeout_s
+        before_s = self.gettimeout()
+        while True:
+            try:
+                self._engine.do_handshake()
+                done = True
+            except ssl.SSLWantReadError:
+                done = False
+            except ssl.SSLError:
+                super().sendall(self._outgoing.read())  # which tells the other side why
+                raise
+            super().sendall(self._outgoing.read())
+            if done:
+                break
+            self.settimeout(max(0.001, deadline_s - time.monotonic()))
+            data = super().recv(_RECORD_BYTES)
+            if not data:
+                raise ConnectionResetError("the connection was closed in the TLS handshake")
+            self._incoming.write(data)
+        self.settimeout(before_s)
+        # A resumed session skips the check of the certificate, and yields a ticket for the next one.
+        shown = self._engine.getpeercert() if self._engine.session_reused else None
+        if shown and _end_s(shown) < time.time():
+            raise ssl.SSLCertVerificationError("the certificate of a resumed session has expired")
+
+    @property
+    def has_certificate(self) -> bool:
+        """Whether the other side has shown one, which was checked."""
+        return bool(self._engine.getpeercert(binary_form=True))
+
+    # ---- Receiving: one thread at a time ----
+
+    def recv(self, bufsize: int, flags: int = 0, /) -> bytes:
+        if flags & socket.MSG_PEEK:
+            return super().recv(bufsize, flags)  # only to see whether the connection has ended
+        while (data := self._decrypt(bufsize)) is None:
+            self._take(super().recv(_CHUNK_BYTES, flags))
+        return data
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0, /) -> int:
+        data = self.recv(nbytes or len(buffer), flags)
+        buffer[: len(data)] = data
+        return len(data)
+
+    def recv_all(self, *, may_wait: bool) -> bytes:
+        """Everything that has arrived; b"" at the end. Raises BlockingIOError if it must not wait."""
+        while True:
+            with self._lock:
+                is_more_here = self._incoming.pending or self._engine.pending()
+                if is_more_here and (data := self._decrypt_all()):
+                    return data
+            received = super().recv(_CHUNK_BYTES, 0 if may_wait else DONT_WAIT)
+            with suppress(BlockingIOError):
+                return self.decrypted(received)
+
+    def decrypted(self, received: bytes) -> bytes:
+        """What these bytes from the socket say, with all before them; b"" at the end.
+
+        Raises BlockingIOError if more has to come first.
+        """
+        with self._lock:
+            if not received:
+                return b""
+            self._incoming.write(received)
+            data = self._decrypt_all()
+        if data is None:
+            raise BlockingIOError(errno.EAGAIN, "half of a record")
+        return data
+
+    def _decrypt_all(self) -> bytes | None:
+        """None: nothing is whole yet; b"" is the end. Each call of the engine is dear."""
+        parts: list[bytes] = []
+        try:
+            while not parts or self._engine.pending() or self._incoming.pending:
+                if not (data := self._engine.read(_RECORD_BYTES)):
+                    break
+                parts.append(data)
+        except ssl.SSLWantReadError:
+            return b"".join(parts) if parts else None
+        except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+            pass
+        return b"".join(parts)
+
+    def _take(self, data: bytes) -> None:
+        with self._lock:
+            if data:
+                self._incoming.write(data)
+            else:
+                self._incoming.write_eof()
+
+    def _decrypt(self, bytes_max: int) -> bytes | None:
+        """None: nothing is there yet; b"" is the end."""
+        with self._lock:
+            try:
+                return self._engine.read(bytes_max)
+            except ssl.SSLWantReadError:
+                return None
+            except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+                return b""
+
+    # ---- Sending ----
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        with self._sending:
+            self._flush(flags)
+            sent = 0
+            if self._is_byte_owed:
+                self._is_byte_owed, sent = False, 1
+            chunk = memoryview(data)[sent : sent + _CHUNK_BYTES]
+            if not chunk:
+                return sent
+            with self._lock:
+                self._engine.write(chunk)
+                self._rest = self._outgoing.read()
+            sent += len(chunk)
+            try:
+                self._flush(flags)
+            except BlockingIOError:
+                self._is_byte_owed = True
+                if sent == 1:
+                    raise
+                return sent - 1
+            return sent
+
+    def sendall(self, data: Any, flags: int = 0, /) -> None:
+        with memoryview(data) as view:
+            at = 0
+            while at < len(view):
+                at += self.send(view[at:], flags)
+
+    def _flush(self, flags: int) -> None:
+        while self._rest:
+            if flags == DONT_WAIT:
+                sent = send_now(self, self._rest)
+            else:
+                sent = super().send(self._rest, flags)
+            self._rest = self._rest[sent:]
+
+
+# ---- Certificates --------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class TlsFiles:
+    """Where a node's certificate is, its key, and the authority whose certificates it believes."""
+
+    certificate: Path
+    key: Path
+    authority: Path | None = None
+
+
+_Kind = tuple[int, ssl.VerifyMode, bool]  # of a context: protocol, mode, whether it issues tickets
+_KINDS: Final[tuple[_Kind, ...]] = (
+    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_NONE, True),
+    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL, True),
+    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, True),
+    (ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False),
+    (ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED, False),
+)
+
+
+class CertificateError(Exception):
+    """The files can't be used. The text says which, and why."""
+
+
+class Certificates:
+    """Contexts for TLS. They are made anew when a file has changed.
+
+    While new files are copied, some are half there, or do not fit each other. Until all are good the
+    contexts from before are used.
+    """
+
+    def __init__(self, files: TlsFiles, *, hint: str = "") -> None:
+        """Read the files. Raises CertificateError. ``hint`` tells people how to create a CA."""
+        self._files = files
+        self._hint = hint
+        self._contents: object = None
+        self._contexts: dict[_Kind, ssl.SSLContext] = {}
+        self._authorities: list[dict[str, Any]] = []
+        self._refresh()
+
+    def for_callers(self, mode: ssl.VerifyMode | None = None) -> ssl.SSLContext:
+        """To accept connections: of clients, with ``mode`` for their certificates, or else of nodes.
+
+        Clients get session tickets. Each context has its own keys for these, so a session can be resumed
+        only with the same ``mode``, and only until a file changes. Nodes have to show a certificate, and
+        get no tickets: a node never reads from a connection that it has dialled.
+        """
+        if mode is None:
+            return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))
+        return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
+
+    def for_peers(self) -> ssl.SSLContext:
+        """To dial other nodes."""
+        return self._context((ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED, False))
+
+    def trouble(self, now_s: float) -> str:
+        """Why new files are not used, or why other nodes refuse this node's certificate or soon will.
+
+        It is for a person; "" if all is well. ``now_s`` is a Unix time.
+        """
+        try:
+            self._refresh()
+        except CertificateError as error:
+            return f"the old certificate is still in use: {error}"
+        issuer, found = None, []
+        to_caller, to_callee = ssl.MemoryBIO(), ssl.MemoryBIO()
+        caller = self.for_peers().wrap_bio(to_caller, to_callee)
+        callee = self.for_callers().wrap_bio(to_callee, to_caller, server_side=True)
+        try:
+            for side in (caller, callee) * 3:
+                with suppress(ssl.SSLWantReadError):
+                    side.do_handshake()
+        except ssl.SSLError as error:
+            why = getattr(error, "verify_message", error.reason)
+            if side is callee and getattr(error, "verify_code", 0) == WRONG_PURPOSE:
+                why = (
+                    "it is for servers only, but a node also connects to other nodes as a client. Public CAs "
+                    f"do not sign certificates for both: create your own CA{self._hint}"
+                )
+            found.append(f"other nodes refuse this node's certificate: {why}")
+        else:
+            shown = caller.getpeercert() or {}
+            issuer = shown["issuer"]
+            if _end_s(shown) - now_s <= _life_s(shown) * RENEWED_BEFORE:
+                found.append(f"this node's certificate expires at {shown['notAfter']}: renew it")
+        return "; ".join([*found, *self._ending_authorities(issuer, now_s)])
+
+    def _ending_authorities(self, issuer: object, now_s: float) -> Iterator[str]:
+        """What to say of each authority that ends soon. ``issuer`` has signed this node's certificate.
+
+        Those that have signed the issuer count as much. Any other in the file may have signed what clients
+        show. If one of these has ended, it was told in time, and may have been replaced.
+        """
+        # By name. While an authority is renewed, both of its certificates may be there.
+        latest = {each["subject"]: each for each in sorted(self._authorities, key=_end_s)}
+        own: list[object] = [] if issuer in latest else [*latest]
+        while issuer in latest and issuer not in own:
+            own.append(issuer)
+            issuer = latest[issuer]["issuer"]
+        for name, each in latest.items():
+            left_s = _end_s(each) - now_s
+            if left_s > min(_life_s(each) * RENEWED_BEFORE, AUTHORITY_RENEWED_BEFORE_S):
+                continue
+            shown = ", ".join(value for part in name for _, value in part)
+            text = (
+                f"the CA certificate expires at {each['notAfter']} ({shown}), and every certificate that "
+                "it has signed becomes invalid: renew it, and copy it to all nodes and clients"
+            )
+            if name in own:
+                yield text
+            elif left_s > 0:
+                yield f"{text}, or remove it from {self._files.authority} if it is not needed"
+        for each in self._authorities:
+            if (
+                each is not latest[each["subject"]]
+                and 0 < _end_s(each) - now_s <= AUTHORITY_RENEWED_BEFORE_S
+            ):
+                yield (
+                    f"the old CA certificate expires at {each['notAfter']}: clients that have no other can't "
+                    f"connect after that. Give them {self._files.authority}, then remove the old certificate "
+                    "from it"
+                )
+
+    def _context(self, kind: _Kind) -> ssl.SSLContext:
+        with suppress(CertificateError):  # ``trouble`` tells of it
+            self._refresh()
+        return self._contexts[kind]
+
+    def _refresh(self) -> None:
+        """Read the files if they have changed. Raises CertificateError."""
+        files = self._files
+        try:
+            paths = filter(None, (files.certificate, files.key, files.authority))
+            contents = [_content(Path(path)) for path in paths]
+            if contents != self._contents:
+                self._contexts = {kind: self._read(*kind) for kind in _KINDS}
+                self._authorities = self._read_authorities()
+                self._contents = contents
+        except OSError as error:
+            raise CertificateError(f"a file for TLS can't be read: {error}") from error
+
+    def _read(self, protocol: int, mode: ssl.VerifyMode, issues_tickets: bool) -> ssl.SSLContext:
+        files = self._files
+        context = ssl.SSLContext(protocol)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        context.check_hostname = False  # nodes move, and prove by the cluster's secret who they are
+        context.verify_mode = mode
+        if protocol == ssl.PROTOCOL_TLS_SERVER:
+            context.num_tickets = int(issues_tickets)
+        load_certificate(context, files.certificate, files.key)
+        if files.authority is not None:
+            load_authority(context, files.authority)
+        return context
+
+    def _read_authorities(self) -> list[dict[str, Any]]:
+        """All that the files hold. Some may stand behind the node's own certificate."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        for path in filter(None, (self._files.certificate, self._files.authority)):
+            context.load_verify_locations(path)
+        return context.get_ca_certs()
+
+
+def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | None) -> None:
+    """Give a context its certificate and key. Never asks for a passphrase on the terminal.
+
+    Without ``key`` the certificate's file has it. Raises CertificateError, which names the file and the cause.
+    """
+    key = key or certificate
+
+    def refuse_passphrase() -> bytes:
+        raise CertificateError(
+            f"{key} is encrypted with a passphrase, which is not supported. Use a copy without it: "
+            f"openssl pkey -in {key} -out NEW-FILE"
+        )
+
+    try:
+        context.load_cert_chain(certificate, key, refuse_passphrase)
+    except OSError as error:  # ssl.SSLError is one. Neither says which file it is about.
+        cause = _lack(certificate, "CERTIFICATE") or _lack(key, "PRIVATE KEY") or _reason(error)
+        text = f"{certificate} and {key} are not a certificate and its private key: {cause}"
+        raise CertificateError(text) from error
+
+
+def load_authority(context: ssl.SSLContext, path: Path) -> None:
+    """Let a context trust the CA certificates in a file. Raises CertificateError."""
+    try:
+        context.load_verify_locations(path)
+    except OSError as error:
+        damaged = f"{path} holds no certificate that can be used: {_reason(error)}"
+        raise CertificateError(_lack(path, "CERTIFICATE") or damaged) from error
+
+
+def _lack(path: Path, label: str) -> str:
+    """Why a file has no PEM block with this label; "" if it has one."""
+    try:
+        content = _content(Path(path))
+    except OSError as error:
+        return f"{path} can't be read ({error.strerror})"
+    if re.search(rf"-----BEGIN [A-Z ]*{label}-----".encode(), content):
+        return ""
+    hint = ""
+    if not content.strip():
+        hint = ": it is empty"
+    elif b"-----BEGIN " not in content:
+        hint = ": it is not in PEM format. Convert DER or PKCS#12 with openssl"
+    return f"{path} holds no {label.lower()}{hint}"
+
+
+def _reason(error: OSError) -> str:
+    """What OpenSSL has against files that have the right PEM blocks."""
+    reason = getattr(error, "reason", None) or ""
+    if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+        return "the key belongs to another certificate"
+    return reason.lower().replace("_", " ") or "a PEM block is damaged or cut off"
+
+
+def _end_s(certificate: Mapping[str, Any]) -> float:
+    return ssl.cert_time_to_seconds(certificate["notAfter"])
+
+
+def _life_s(certificate: Mapping[str, Any]) -> float:
+    return _end_s(certificate) - ssl.cert_time_to_seconds(certificate["notBefore"])
+
+
+def _content(path: Path) -> bytes:
+    """The text of a file. Raises OSError or CertificateError."""
+    try:
+        return without_mark(path.read_bytes())
+    except ValueError as error:
+        raise CertificateError(f"{path} can't be used: {error}") from error
