@@ -14,8 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from kvstore.data.sorted_sets import SortedSet
-from kvstore.data.value_types import SORTED_SET
+from kvstore.data.engine.value_types import SORTED_SET
+from kvstore.data.zset.sorted_set import SortedSet
 from kvstore.state.payload import encode_payload
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_rows import StateHeader

@@ -8,7 +8,7 @@ never falls. So nodes can be upgraded one after the other, and nothing is propos
 does not understand.
 
 Rule: a new write command, option or frame needs a new level here, and a line in this table.
-Commands name their level in their declaration (``kvstore/data/declare.py``). One level for each
+Commands name their level in their declaration (``kvstore/data/engine/command_declaration.py``). One level for each
 release is enough: those that are missing here were never released.
 
 | level | program | brought |

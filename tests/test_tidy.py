@@ -52,11 +52,11 @@ SHARED: Final = (
         "kvstore.node.unused_data",
     ),
     *("kvstore.state.snapshots", "kvstore.state.state_rows", "kvstore.state.rescue"),  # for backups
-    *("kvstore.state.past", "kvstore.state.store", "kvstore.data.keyspace"),  # for restores
+    *("kvstore.state.past", "kvstore.state.store", "kvstore.data.engine.keyspace"),  # for restores
     *(
-        "kvstore.data.contents",
+        "kvstore.data.value_export",
         "kvstore.data.dump",
-        "kvstore.data.rdb",
+        "kvstore.data.rdb.serialization",
     ),  # for exports of those, and imports from Redis
 )
 

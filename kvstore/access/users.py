@@ -28,8 +28,8 @@ from typing import Final, Literal, NamedTuple
 from kvstore.access.command_rules import allowed_by, is_allowed, is_newer, parse_rule, simplified
 from kvstore.access.stored_rules import from_stored, to_stored
 from kvstore.commands import registry
+from kvstore.data.basic_types.strings import set_reads
 from kvstore.data.sort import sort_options
-from kvstore.data.strings import set_reads
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import printable, word_of
 from kvstore.protocol.command import Command

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.client import json_fields, json_values
 from kvstore.client.json_fields import all_pairs, is_blank, shown
-from kvstore.data.rdb import Content
+from kvstore.data.rdb.serialization import Content
 from kvstore.errors import BadRequestError
 from kvstore.protocol.values import SpelledFloat, text_or_json_bytes
 

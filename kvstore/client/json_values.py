@@ -27,7 +27,7 @@ from kvstore.client.json_fields import (
     unix_ms,
     whole_number,
 )
-from kvstore.data.rdb import (
+from kvstore.data.rdb.serialization import (
     Content,
     ExpiringHashValue,
     Group,
@@ -39,7 +39,7 @@ from kvstore.data.rdb import (
     StreamEntry,
     StreamValue,
 )
-from kvstore.data.stream_ids import format_id, parse_id
+from kvstore.data.stream.ids import format_id, parse_id
 from kvstore.errors import BadRequestError
 
 T = TypeVar("T")

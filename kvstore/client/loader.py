@@ -27,7 +27,7 @@ from kvstore.client.input_file import open_input
 from kvstore.client.json_lines import parse_entry
 from kvstore.client.screen import escaped_line, steady, steady_console
 from kvstore.client.set_requests import Request, requests_to_set
-from kvstore.data.rdb import RdbError
+from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.arguments import DATABASES, printable
 

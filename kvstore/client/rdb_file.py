@@ -23,8 +23,8 @@ from typing import Final, NamedTuple
 
 from kvstore.client.screen import escaped_line
 from kvstore.commands.registry import crc16_slot
-from kvstore.data.crc64 import crc64
-from kvstore.data.rdb import (
+from kvstore.data.rdb.crc64 import crc64
+from kvstore.data.rdb.serialization import (
     ABOUT_KEY,
     Content,
     ExpiringHashValue,

@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Final
 
 from kvstore.data.dump import DUMP_BYTES_MAX, encode_dump
-from kvstore.data.rdb import (
+from kvstore.data.rdb.serialization import (
     Content,
     HashValue,
     ListValue,
@@ -16,7 +16,7 @@ from kvstore.data.rdb import (
     StreamValue,
     in_order,
 )
-from kvstore.data.stream_ids import format_id
+from kvstore.data.stream.ids import format_id
 from kvstore.errors import TooLargeError
 
 Request = Sequence[bytes | str | int]

@@ -16,15 +16,22 @@ from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from kvstore.commands.registry import keys_of, lookup
-from kvstore.data.block_list import BlockList
-from kvstore.data.consumer_groups import Group, find_group
-from kvstore.data.group_commands import NoGroupError
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.sorted_sets import find
-from kvstore.data.stream_ids import format_id
-from kvstore.data.stream_state import Stream
-from kvstore.data.streams import ReadOptions, id_before, parse_xread
-from kvstore.data.value_types import LIST, SORTED_SET, STREAM, ValueType, WrongTypeError, type_of
+from kvstore.data.engine.block_list import BlockList
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import (
+    LIST,
+    SORTED_SET,
+    STREAM,
+    ValueType,
+    WrongTypeError,
+    type_of,
+)
+from kvstore.data.stream.consumer_groups import Group, find_group
+from kvstore.data.stream.group_commands import NoGroupError
+from kvstore.data.stream.ids import format_id
+from kvstore.data.stream.stream_commands import ReadOptions, id_before, parse_xread
+from kvstore.data.stream.stream_state import Stream
+from kvstore.data.zset.sorted_set import find
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
 

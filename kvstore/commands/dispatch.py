@@ -1,6 +1,6 @@
 """From a request to the function that does it, and what is checked before.
 
-Commands on keys are declared with their functions: see ``kvstore/data/declare.py``. The others are about the
+Commands on keys are declared with their functions: see ``kvstore/data/engine/command_declaration.py``. The others are about the
 connection, the server or the cluster: ``kvstore/service/`` has their functions.
 """
 
@@ -19,8 +19,9 @@ from kvstore.commands.registry import (
     keys_of,
     lookup,
 )
-from kvstore.data import group_commands, keys
-from kvstore.data.declare import Function
+from kvstore.data import keys
+from kvstore.data.engine.command_declaration import Function
+from kvstore.data.stream import group_commands
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol import request_checks
 from kvstore.protocol.arguments import printable, wrong_arity

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.commands.registry import keys_of, only_reads
-from kvstore.data.keyspace import Keyspace
+from kvstore.data.engine.keyspace import Keyspace
 from kvstore.protocol.command import ALL, Command
 from kvstore.protocol.replies import Argv, Reply
 

@@ -9,8 +9,8 @@ from typing import Final, cast
 
 from kvstore.commands.dispatch import FUNCTIONS
 from kvstore.commands.registry import name_of
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.value_types import LIST, WrongTypeError
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import LIST, WrongTypeError
 from kvstore.protocol.replies import Argv, Double, Reply
 
 _PUSHES: Final = {b"LEFT": b"LPUSH", b"RIGHT": b"RPUSH"}

@@ -16,28 +16,10 @@ from types import MappingProxyType
 from typing import Final, Literal
 
 from kvstore.commands import server_table
-from kvstore.data import (
-    bits,
-    dump,
-    geo,
-    group_commands,
-    hashes,
-    hyperloglog,
-    increx,
-    keys,
-    lcs,
-    lists,
-    sets,
-    sort,
-    sorted_set_members,
-    sorted_set_ranges,
-    sorted_set_unions,
-    stream_acks,
-    stream_info,
-    streams,
-    strings,
-    whole_values,
-)
+from kvstore.data import dump, gets, keys, sort
+from kvstore.data.basic_types import bitmaps, hashes, hyperloglog, increx, lcs, lists, sets, strings
+from kvstore.data.stream import ack_commands, group_commands, stream_commands, xinfo
+from kvstore.data.zset import geo, member_commands, range_commands, union_commands
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import fits, printable, wrong_arity
 from kvstore.protocol.command import Command
@@ -47,9 +29,9 @@ from kvstore.protocol.request_checks import SESSION_WORDS, check_eval
 
 # The modules that declare commands on keys, in the order of HELP and the docs.
 _MODULES: Final = (
-    *(strings, whole_values, increx, lcs, bits, keys, dump, sort, hashes, lists, sets),
-    *(sorted_set_members, sorted_set_ranges, sorted_set_unions, geo, hyperloglog),
-    *(streams, group_commands, stream_acks, stream_info),
+    *(strings, gets, increx, lcs, bitmaps, keys, dump, sort, hashes, lists, sets),
+    *(member_commands, range_commands, union_commands, geo, hyperloglog),
+    *(stream_commands, group_commands, ack_commands, xinfo),
 )
 DECLARED: Final = tuple(each for module in _MODULES for each in module.commands.declared)
 TABLE: Final = (*(row for row, _ in DECLARED), *server_table.TABLE)

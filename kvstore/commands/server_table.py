@@ -1,7 +1,7 @@
 """The rows of the commands about the connection, the server and the cluster, and of those for the log alone.
 
 Their functions are in ``kvstore/service/`` and ``kvstore/state/store.py``, which the client library does not
-import. Commands on keys are declared with their functions: see ``kvstore/data/declare.py``.
+import. Commands on keys are declared with their functions: see ``kvstore/data/engine/command_declaration.py``.
 """
 
 from __future__ import annotations

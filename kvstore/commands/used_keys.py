@@ -1,4 +1,4 @@
-"""Which keys requests use, for ``kvstore/data/key_uses.py``."""
+"""Which keys requests use, for ``kvstore/data/engine/key_access.py``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.commands.registry import REQUESTS, acting, keys_of, lookup
-from kvstore.data.key_uses import KeyUses
+from kvstore.data.engine.key_access import KeyUses
 from kvstore.protocol.command import Command
 from kvstore.protocol.plain_runs import SET_NAMES, SET_WORDS, PlainGets, PlainSets
 from kvstore.protocol.replies import Argv

@@ -1,6 +1,6 @@
 """DUMP and RESTORE: values in Redis' format, with a checksum behind them.
 
-    type and value, see ``kvstore/data/rdb.py`` | version of the format (2 bytes) | CRC-64 (8 bytes)
+    type and value, see ``kvstore/data/rdb/serialization.py`` | version of the format (2 bytes) | CRC-64 (8 bytes)
 
 Nothing is compressed here, so a dump may be longer than that of Redis, which reads it all the same.
 """
@@ -9,13 +9,20 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvstore.data.blocks import length_of
-from kvstore.data.contents import read_content, write_content
-from kvstore.data.crc64 import crc64
-from kvstore.data.declare import Commands
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.rdb import Content, ForeignTypeError, RdbError, Reader, read_value, write_value
-from kvstore.data.value_types import LONG_STRING, type_of, unpack
+from kvstore.data.engine.blocks import length_of
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import LONG_STRING, type_of, unpack
+from kvstore.data.rdb.crc64 import crc64
+from kvstore.data.rdb.serialization import (
+    Content,
+    ForeignTypeError,
+    RdbError,
+    Reader,
+    read_value,
+    write_value,
+)
+from kvstore.data.value_export import read_content, write_content
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, Expiry, parse_expiry, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply
@@ -31,7 +38,7 @@ _ELEMENT_BYTES: Final = 32  # of a string, that take as long as one element of a
 _TRAILER_BYTES: Final = 10
 # Of a RESTORE that all members can do from level 4 on.
 OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
-# The first byte of a dump is its type: see ``kvstore/data/rdb.py``. Members of version 0.5.0 know those up to this.
+# The first byte of a dump is its type: see ``kvstore/data/rdb/serialization.py``. Members of version 0.5.0 know those up to this.
 LAST_OLD_DUMP: Final = b"\x19"
 
 # ---- Dumps ---------------------------------------------------------------------------------------

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvstore.data.chance import Chance
-from kvstore.data.declare import Commands
-from kvstore.data.encodings import encoding_of
-from kvstore.data.key_order import POSITIONS
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.scans import parse_cursor, parse_scan_options
-from kvstore.data.value_types import Value, type_of
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.rng import Chance
+from kvstore.data.engine.scan_options import parse_cursor, parse_scan_options
+from kvstore.data.engine.scan_order import POSITIONS
+from kvstore.data.engine.value_types import Value, type_of
+from kvstore.data.object_encoding import encoding_of
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     Expiry,

@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.data import sorted_sets
-from kvstore.data.block_list import BlockList
-from kvstore.data.block_map import BlockMap
-from kvstore.data.blocks import NO_LIMIT
-from kvstore.data.declare import Commands
-from kvstore.data.hashes import find_fields
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.sorted_sets import SortedSet
-from kvstore.data.value_types import LIST, SET, WrongTypeError, type_of
+from kvstore.data.basic_types.hashes import find_fields
+from kvstore.data.engine.block_list import BlockList
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.blocks import NO_LIMIT
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import LIST, SET, WrongTypeError, type_of
+from kvstore.data.zset import sorted_set
+from kvstore.data.zset.sorted_set import SortedSet
 from kvstore.protocol.arguments import options_of, parse_double, parse_int, syntax_error
 from kvstore.protocol.replies import Argv, Later, Reply
 
@@ -162,7 +162,7 @@ def _collection(keys: Keyspace, key: bytes) -> BlockList | BlockMap | SortedSet:
         return BlockList(keys.blocks, *keys.parts(key, LIST))
     if kind is SET:
         return BlockMap(keys.blocks, *keys.parts(key, SET))
-    return sorted_sets.find(keys, key)
+    return sorted_set.find(keys, key)
 
 
 def _elements(keys: Keyspace, key: bytes, options: SortOptions) -> list[bytes]:
@@ -192,7 +192,7 @@ def _in_order(keys: Keyspace, elements: list[bytes], options: SortOptions) -> li
         texts = [b"" if weight is None else b"+" + weight for weight in weights]
     else:
         pairs = zip(map(_number, weights), elements, strict=True)
-        texts = [sorted_sets.order_key(element, number) for number, element in pairs]
+        texts = [sorted_set.order_key(element, number) for number, element in pairs]
     return [elements[i] for i in in_order(range(len(texts)), texts.__getitem__)[part]]
 
 

@@ -32,7 +32,7 @@ from weakref import ref
 
 from kvstore.commands.blocking import Places, claim_wait_ms, finds_nothing, places
 from kvstore.commands.registry import keys_of, lookup, wait_ms
-from kvstore.data.keyspace import Keyspace
+from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import KVError, from_raft
 from kvstore.feeds.deliveries import Deliveries, Delivery
 from kvstore.feeds.queues import Pipeline, Queues, turns

@@ -24,10 +24,10 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from typing import Final
 
 from kvstore.commands.change_messages import GONE, Change, Form, encode, encode_error
-from kvstore.data.blocks import length_of
-from kvstore.data.changes import Touched
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.value_types import LONG_STRING, Value, type_of, unpack
+from kvstore.data.engine.blocks import length_of
+from kvstore.data.engine.dirty_rows import Touched
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import LONG_STRING, Value, type_of, unpack
 from kvstore.errors import ChangesGoneError, KVError
 from kvstore.feeds.output_buffers import Outbox
 from kvstore.feeds.recent_changes import Item, RecentChanges, writes_in

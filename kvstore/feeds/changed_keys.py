@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Final, NamedTuple
 
-from kvstore.data.changes import Touched
+from kvstore.data.engine.dirty_rows import Touched
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.state_machine import StoreMachine

@@ -21,22 +21,28 @@ from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any, Final
 
-from kvstore.data.changes import Touched
-from kvstore.data.consumer_groups import all_groups, find_group
-from kvstore.data.contents import read_content
+from kvstore.data.basic_types.hashes import (
+    find_fields,
+    parse_hexpire,
+    parse_hgetex,
+    parse_hsetex,
+    parse_names,
+)
 from kvstore.data.dump import encode_dump
-from kvstore.data.expiring_fields import ExpiringFields, next_deadlines
-from kvstore.data.geo import parse_geoadd
-from kvstore.data.group_commands import parse_xclaim, parse_xreadgroup
-from kvstore.data.hashes import find_fields, parse_hexpire, parse_hgetex, parse_hsetex, parse_names
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.rdb import for_redis_7
-from kvstore.data.sorted_sets import find
-from kvstore.data.stream_acks import parse_xackdel, parse_xdelex, parse_xnack
-from kvstore.data.stream_ids import format_id, parse_id
-from kvstore.data.stream_state import Stream
-from kvstore.data.streams import parse_xadd
-from kvstore.data.value_types import EXPIRING_HASH, LONG_STRING, type_of
+from kvstore.data.engine.dirty_rows import Touched
+from kvstore.data.engine.expiring_fields import ExpiringFields, next_deadlines
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import EXPIRING_HASH, LONG_STRING, type_of
+from kvstore.data.rdb.serialization import for_redis_7
+from kvstore.data.stream.ack_commands import parse_xackdel, parse_xdelex, parse_xnack
+from kvstore.data.stream.consumer_groups import all_groups, find_group
+from kvstore.data.stream.group_commands import parse_xclaim, parse_xreadgroup
+from kvstore.data.stream.ids import format_id, parse_id
+from kvstore.data.stream.stream_commands import parse_xadd
+from kvstore.data.stream.stream_state import Stream
+from kvstore.data.value_export import read_content
+from kvstore.data.zset.geo import parse_geoadd
+from kvstore.data.zset.sorted_set import find
 from kvstore.errors import KVError
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Reply
 from kvstore.state.libraries import decode_libraries, dump

@@ -11,8 +11,8 @@ from typing import Final, Generic, TypeVar
 
 from kvstore.commands.blocking import Places, Queue, count, end_of, target_of
 from kvstore.commands.registry import keys_of, lookup
-from kvstore.data.databases import Databases
-from kvstore.data.keyspace import Keyspace
+from kvstore.data.engine.databases import Databases
+from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv
 

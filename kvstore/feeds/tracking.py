@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final, Protocol
 
-from kvstore.data.changes import Touched
+from kvstore.data.engine.dirty_rows import Touched
 from kvstore.feeds.tracking_messages import Listener, drops_of, encode_drops
 from kvstore.feeds.tracking_redirects import Redirects, Target
 from kvstore.feeds.tracking_table import NO_CLIENT, Cache, Mode, TrackingTable

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Final, cast
 
-from kvstore.data.rdb import RdbError
+from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import KVError, NoPrimaryError
 from kvstore.manager.move_keys import Stored, shown
 from kvstore.manager.redis_server import Redis, connect

@@ -19,10 +19,10 @@ from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 from kvstore.client.login import Login
 from kvstore.client.pool import expect
 from kvstore.client.set_requests import Request, requests_to_set
-from kvstore.data.contents import read_content
 from kvstore.data.dump import decode_dump
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.rdb import Content, in_order
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.rdb.serialization import Content, in_order
+from kvstore.data.value_export import read_content
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.manager.moments import moment_of, parse_moment, shown, unix_ms
 from kvstore.manager.past_queries import confirm, nodes_covering

@@ -30,7 +30,7 @@ from kvstore.client.login import Login
 from kvstore.client.screen import escaped_line, steady, steady_console
 from kvstore.client.set_requests import Request, dump_in_pieces
 from kvstore.data.dump import encode_dump
-from kvstore.data.rdb import (
+from kvstore.data.rdb.serialization import (
     Content,
     ListValue,
     StreamValue,

@@ -13,7 +13,14 @@ from typing import Final, NamedTuple, cast
 
 from kvstore.client.login import Login, parse_nodes
 from kvstore.client.pool import NodeConnection, json_object
-from kvstore.data.rdb import Content, RdbError, Reader, in_order, read_value, write_value
+from kvstore.data.rdb.serialization import (
+    Content,
+    RdbError,
+    Reader,
+    in_order,
+    read_value,
+    write_value,
+)
 from kvstore.errors import AccessError, BadRequestError, ForbiddenError, KVError
 from kvstore.manager.reports import ManagerError
 from kvstore.protocol.replies import Reply

@@ -24,7 +24,7 @@ from kvstore.client.append_only import find_log
 from kvstore.client.json_values import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
-from kvstore.data.contents import read_content
+from kvstore.data.value_export import read_content
 from kvstore.errors import KVError
 from kvstore.manager import backups, redis_import
 from kvstore.manager.reports import ManagerError, Report, counted

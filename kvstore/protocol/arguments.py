@@ -248,7 +248,7 @@ def parse_multi_pop(words: Argv, ends: Collection[bytes]) -> MultiPop:
 def parse_database(text: bytes) -> int:
     """The number of a database that there may be; raises BadRequestError.
 
-    Whether there is one depends on the state: see ``kvstore/data/databases.py``.
+    Whether there is one depends on the state: see ``kvstore/data/engine/databases.py``.
     """
     number = parse_int(text)
     if not -(2**31) <= number < 2**31:

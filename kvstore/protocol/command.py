@@ -1,6 +1,6 @@
 """A row of the command table.
 
-Commands on keys get theirs from ``kvstore/data/declare.py``, the others in ``kvstore/commands/server_table.py``.
+Commands on keys get theirs from ``kvstore/data/engine/command_declaration.py``, the others in ``kvstore/commands/server_table.py``.
 """
 
 from __future__ import annotations

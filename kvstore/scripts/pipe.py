@@ -8,7 +8,7 @@ code. The server sends
                                                               the state that the scripts see, whether
                                                               all earlier scripts go, and which rows:
                                                               ALL, those that scripts CHANGED, or NONE;
-                                                              for TIME: see kvstore/data/unique_times.py;
+                                                              for TIME: see kvstore/data/engine/unique_times.py;
                                                               what to say of the calls of scripts
       sha code                                                each script that the process lacks
       row                                                     each row that has changed, or is named

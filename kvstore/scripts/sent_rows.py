@@ -8,7 +8,7 @@ when the next turn begins, unless the changed rows come back with that turn. So 
 whether their entry was applied, or whether it did here what it did there. Turns that overlap are like one
 long turn: their changes are forgotten after the last one.
 Rule 2: a row that was sent is noted here, under the store lock. If it changes after that, the next turn
-begins with the row as it is now. All changes of rows are reported in one place (``kvstore/data/changes.py``),
+begins with the row as it is now. All changes of rows are reported in one place (``kvstore/data/engine/dirty_rows.py``),
 on which the disk relies too.
 
 It follows that when scripts begin, each row in the process is that of their basis
@@ -25,9 +25,9 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from kvstore.data.blocks import Blocks, is_collection
-from kvstore.data.changes import Copied
-from kvstore.data.value_types import unpack
+from kvstore.data.engine.blocks import Blocks, is_collection
+from kvstore.data.engine.dirty_rows import Copied
+from kvstore.data.engine.value_types import unpack
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv
 from kvstore.state.store import LIBRARIES, KeyValueStore

@@ -16,7 +16,7 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.commands.used_keys import note_run
-from kvstore.data.key_uses import KeyUses
+from kvstore.data.engine.key_access import KeyUses
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString

@@ -15,7 +15,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.feeds.blocked_clients import BlockedClient
 from kvstore.protocol.plain_runs import PlainGets, PlainSets

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 from kvstore.access.users import User
 from kvstore.commands.requests import Language
-from kvstore.data.keyspace import WatchedKeys
+from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.feeds.blocked_clients import BlockedClient
 from kvstore.feeds.change_feed import Watcher
 from kvstore.feeds.output_buffers import BufferLimit, Outbox, TwoWaySocket

@@ -12,7 +12,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from kvstore.data.hyperloglog import self_test
+from kvstore.data.basic_types.hyperloglog import self_test
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply, Verbatim

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from kvstore.data.moment import Event
+from kvstore.data.engine.execution_context import Event
 from kvstore.feeds.change_feed import ChangeFeed
 from kvstore.feeds.monitor import Monitors
 from kvstore.feeds.pubsub import Kind, PubSub

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
 from kvstore.commands.dispatch import FUNCTIONS as KEY_FUNCTIONS
-from kvstore.data.contents import read_content
 from kvstore.data.dump import encode_dump
-from kvstore.data.keyspace import Keyspace
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.value_export import read_content
 from kvstore.errors import BadRequestError, BusyError, MismatchError, NotYetKnownError
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from kvstore.data.key_uses import KeyUses
+from kvstore.data.engine.key_access import KeyUses
 from kvstore.state.payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from kvstore.version import KEY_USES_LEVEL

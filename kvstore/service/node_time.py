@@ -6,7 +6,7 @@ import threading
 import time
 from typing import Final
 
-from kvstore.data.unique_times import UniqueTimes, slot_of_node
+from kvstore.data.engine.unique_times import UniqueTimes, slot_of_node
 from raft.node import RaftNode
 
 AHEAD_US_MAX: Final = 10_000

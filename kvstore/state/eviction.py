@@ -1,7 +1,7 @@
 """Which keys go when the data reaches ``--max-memory``.
 
 The primary chooses, and entries of the log delete (EVICT, see ``kvstore/data/keys.py``). So all nodes
-lose the same keys. All nodes know which keys are in use (``kvstore/data/key_uses.py``).
+lose the same keys. All nodes know which keys are in use (``kvstore/data/engine/key_access.py``).
 
 Of a few keys drawn at random the one goes that is worth least to the policy. They are drawn from a
 list of all keys that may go, because a dict has no random key. The list is made anew when half of
@@ -20,8 +20,8 @@ from operator import itemgetter
 from random import Random
 from typing import Final
 
-from kvstore.data.key_uses import KeyUses
-from kvstore.data.keyspace import Keyspace
+from kvstore.data.engine.key_access import KeyUses
+from kvstore.data.engine.keyspace import Keyspace
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state.payload import IN_DATABASE, Write
 

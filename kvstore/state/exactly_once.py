@@ -28,7 +28,7 @@ from operator import attrgetter
 from typing import Final
 from zlib import crc32
 
-from kvstore.data.changes import Changes, SessionRow, Table, TableFlush
+from kvstore.data.engine.dirty_rows import Changes, SessionRow, Table, TableFlush
 from kvstore.errors import (
     AnswerForgottenError,
     BusyError,
@@ -338,7 +338,7 @@ class ClientSessions:
         return None if session is None else (session_id, session.to_row())
 
     def begin_flush(self) -> TableFlush[int]:
-        """See ``kvstore/data/changes.py``."""
+        """See ``kvstore/data/engine/dirty_rows.py``."""
         return self.changes.begin_flush(self.row)
 
     def load(self, rows: Iterable[SessionRow]) -> None:

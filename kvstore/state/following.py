@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Protocol
 
-from kvstore.data.changes import Touched
+from kvstore.data.engine.dirty_rows import Touched
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 

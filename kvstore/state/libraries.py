@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from kvstore.data.dump import with_trailer, without_trailer
-from kvstore.data.rdb import Reader, write_string
+from kvstore.data.rdb.serialization import Reader, write_string
 from kvstore.errors import BadRequestError, ProtocolError, TooLargeError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.resp import split_inline

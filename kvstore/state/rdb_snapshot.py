@@ -25,14 +25,14 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from kvstore.client.rdb_file import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
-from kvstore.data.blocks import Blocks, is_pointer, keys_behind
-from kvstore.data.changes import KeyRow
-from kvstore.data.contents import read_content
-from kvstore.data.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_of
 from kvstore.data.dump import VERSION
-from kvstore.data.keyspace import Keyspace
-from kvstore.data.moment import Deadline, Moment
-from kvstore.data.rdb import (
+from kvstore.data.engine.blocks import Blocks, is_pointer, keys_behind
+from kvstore.data.engine.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_of
+from kvstore.data.engine.dirty_rows import KeyRow
+from kvstore.data.engine.execution_context import Deadline, Moment
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import unpack
+from kvstore.data.rdb.serialization import (
     Content,
     ExpiringHashValue,
     for_redis_7,
@@ -41,7 +41,7 @@ from kvstore.data.rdb import (
     write_value,
     write_value_for_valkey,
 )
-from kvstore.data.value_types import unpack
+from kvstore.data.value_export import read_content
 from kvstore.state import state_rows
 from kvstore.state.libraries import decode_libraries, rdb_records
 from kvstore.state.snapshots import SnapshotReader

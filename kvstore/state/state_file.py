@@ -33,7 +33,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.data.changes import Slice
+from kvstore.data.engine.dirty_rows import Slice
 from kvstore.state import snapshots, state_rows
 from kvstore.state.memory import CACHE_BYTES_MAX, return_freed_memory
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter

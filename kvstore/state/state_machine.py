@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Final
 from weakref import finalize
 
-from kvstore.data.key_uses import KeyUses
-from kvstore.data.keyspace import WatchedKeys
-from kvstore.data.moment import Event
+from kvstore.data.engine.execution_context import Event
+from kvstore.data.engine.key_access import KeyUses
+from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.errors import from_raft
 from kvstore.protocol.replies import OK, Argv
 from kvstore.state.following import Follower, tell

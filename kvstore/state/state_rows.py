@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore import manual
-from kvstore.data.changes import KeyRow, SessionRow, Slice, Table
+from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, Table
 from kvstore.state.replica_stream import SavedStream, StreamMark
 from kvstore.state.store import LEVEL_1, Agreement, Flush, KeyValueStore
 from kvstore.version import BLOCKS_LEVEL, PARTS_LEVEL, PROGRAM
@@ -72,7 +72,7 @@ CREATE TABLE session(id INTEGER PRIMARY KEY, data BLOB NOT NULL);
 """
 # What later formats have brought. Each level that was released has a format, so that every member can
 # read a state. From format 5 on, a value may be a text: then it is in blocks, which are rows of the
-# last database (see ``kvstore/data/keyspace.py``).
+# last database (see ``kvstore/data/engine/keyspace.py``).
 _LATER_SCHEMA: Final = {
     4: """
 CREATE TABLE agreement(

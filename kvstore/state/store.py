@@ -1,7 +1,7 @@
 """The replicated state. It changes only by entries of the log, in their order.
 
 ``apply`` does the commands of an entry, ``read`` answers a client from what they made. The keys are
-in ``kvstore/data/keyspace.py``, and the commands on them beside it. This file has what is about all
+in ``kvstore/data/engine/keyspace.py``, and the commands on them beside it. This file has what is about all
 of the state: the databases, transactions, what the members have agreed on, the hash by which they
 compare their states, and the way to the disk and back.
 
@@ -26,12 +26,12 @@ from zlib import crc32
 from kvstore.commands.dispatch import ENTRIES, check, function_of, require_known
 from kvstore.commands.put_back import opposite, put_back
 from kvstore.commands.registry import keys_of, lookup
-from kvstore.data.blocks import NO_LIMIT, Blocks, LongReadError
-from kvstore.data.changes import KeyRow, SessionRow, Slice, TableFlush, Touched
-from kvstore.data.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_of
-from kvstore.data.declare import Function
-from kvstore.data.keyspace import RECORD_OVERHEAD_BYTES, HiddenKeyspace, Keyspace
-from kvstore.data.moment import Deadline, Moment
+from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
+from kvstore.data.engine.command_declaration import Function
+from kvstore.data.engine.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_of
+from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, TableFlush, Touched
+from kvstore.data.engine.execution_context import Deadline, Moment
+from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, HiddenKeyspace, Keyspace
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.plain_runs import PlainSets

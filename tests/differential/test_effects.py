@@ -13,9 +13,9 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.commands.dispatch import check
-from kvstore.data.contents import read_content
 from kvstore.data.dump import decode_dump
-from kvstore.data.rdb import Content, StreamValue, for_redis_7, in_order
+from kvstore.data.rdb.serialization import Content, StreamValue, for_redis_7, in_order
+from kvstore.data.value_export import read_content
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request

@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from kvstore.data.dump import encode_dump
-from kvstore.data.rdb import (
+from kvstore.data.rdb.serialization import (
     Content,
     ExpiringHashValue,
     Group,
@@ -30,7 +30,7 @@ from kvstore.data.rdb import (
     SortedSetValue,
     StreamValue,
 )
-from kvstore.data.stream_ids import format_id
+from kvstore.data.stream.ids import format_id
 from kvstore.errors import KVError
 from kvstore.manager.move_keys import Stored
 from kvstore.manager.ports import free_ports

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 
 from kvstore.client.rdb_file import LibraryCode, check, records
-from kvstore.data.rdb import Content, in_order
+from kvstore.data.rdb.serialization import Content, in_order
 from tests.dumps.make_dumps import (
     ELSEWHERE,
     ENDING,

@@ -40,8 +40,8 @@ from kvstore.access.users import from_text, new_user, with_rules
 from kvstore.commands.dispatch import check
 from kvstore.commands.lines import encode_line, line_value
 from kvstore.commands.requests import RequestParser
-from kvstore.data.crc64 import crc64
-from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.engine.execution_context import ExpiredKeysError
+from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
 from kvstore.manager.ports import free_ports
 from kvstore.protocol.replies import OK, Reply

@@ -12,13 +12,13 @@ import pytest
 from benchmarks.blocks import new_store, write
 from kvstore.commands import lines
 from kvstore.commands.dispatch import function_of
-from kvstore.data import blocks as blocks_module
-from kvstore.data import collection
-from kvstore.data.block_list import BlockList
-from kvstore.data.block_map import BlockMap
-from kvstore.data.blocks import Blocks, Directory
-from kvstore.data.changes import KeyRow
-from kvstore.data.value_types import WrongTypeError
+from kvstore.data.engine import blocks as blocks_module
+from kvstore.data.engine import collection
+from kvstore.data.engine.block_list import BlockList
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.blocks import Blocks, Directory
+from kvstore.data.engine.dirty_rows import KeyRow
+from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol import resp
 from kvstore.protocol.replies import Later, Parts, Reply, joined
 from kvstore.protocol.resp import encode_pieces, encode_reply

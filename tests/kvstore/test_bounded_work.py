@@ -9,11 +9,11 @@ from unittest.mock import patch
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.data import strings
-from kvstore.data.blocks import Blocks
-from kvstore.data.lcs import common_bytes, growth
-from kvstore.data.moment import ExpiredKeysError
-from kvstore.data.stream_state import Stream
+from kvstore.data.basic_types import strings
+from kvstore.data.basic_types.lcs import common_bytes, growth
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.engine.execution_context import ExpiredKeysError
+from kvstore.data.stream.stream_state import Stream
 from kvstore.errors import TooLargeError
 from kvstore.protocol.replies import Later
 from kvstore.state import store as store_module

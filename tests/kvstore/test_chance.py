@@ -7,8 +7,8 @@ from itertools import combinations
 
 import pytest
 
-from kvstore.data.chance import REPEATED_MAX, Chance
-from kvstore.data.moment import Moment
+from kvstore.data.engine.execution_context import Moment
+from kvstore.data.engine.rng import REPEATED_MAX, Chance
 from kvstore.errors import TooLargeError
 
 

@@ -10,7 +10,7 @@ from benchmarks.blocks import new_store
 from kvstore.access.command_rules import categories_of
 from kvstore.commands.dispatch import is_blind
 from kvstore.commands.registry import COMMANDS, required_level
-from kvstore.data.value_types import WrongTypeError
+from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol.replies import OK, Later
 from kvstore.server.listener import TCPServer
 from tests.support.prompt_node import PromptNode, agree_on, client_of

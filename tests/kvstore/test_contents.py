@@ -13,7 +13,7 @@ from kvstore.client import set_requests
 from kvstore.client.json_lines import parse_entry
 from kvstore.client.json_values import from_json, to_json
 from kvstore.data.dump import decode_dump
-from kvstore.data.rdb import (
+from kvstore.data.rdb.serialization import (
     Content,
     ExpiringHashValue,
     HashValue,

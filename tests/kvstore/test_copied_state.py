@@ -11,8 +11,8 @@ import pytest
 import redis
 
 from kvstore.commands.dispatch import FUNCTIONS
-from kvstore.data.blocks import Directory
-from kvstore.data.moment import Moment
+from kvstore.data.engine.blocks import Directory
+from kvstore.data.engine.execution_context import Moment
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply

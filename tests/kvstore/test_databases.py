@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.data.databases import BLOCK_ROWS, SYSTEM_ROWS, database_of, rows_number
+from kvstore.data.engine.databases import BLOCK_ROWS, SYSTEM_ROWS, database_of, rows_number
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
 from kvstore.server.listener import TCPServer

@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.access.users import new_user, with_rules
 from kvstore.commands.registry import keys_of, lookup, names_unix_time, only_reads, wait_ms
-from kvstore.data.declare import Commands
-from kvstore.data.keyspace import Keyspace
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.state.store import KeyValueStore
@@ -187,7 +187,9 @@ def test_commands_without_docstrings_still_load() -> None:
 def test_command_of_the_guide_when_added_to_one_file_then_is_everywhere(tmp_path: Path) -> None:
     guide = (ROOT / "docs" / "TESTING_GUIDE.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"```python\n(@commands.*?)```", guide, re.DOTALL)
-    with (copy_program(tmp_path) / "kvstore/data/hashes.py").open("a", encoding="utf-8") as file:
+    with (copy_program(tmp_path) / "kvstore/data/basic_types/hashes.py").open(
+        "a", encoding="utf-8"
+    ) as file:
         file.write(code)
     script = "return redis.call('HSWAP', KEYS[1], 'a', 'b')"
 

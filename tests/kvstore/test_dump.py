@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.data.crc64 import crc64
 from kvstore.data.dump import DUMP_BYTES_MAX, check_dump, decode_dump, encode_dump, with_trailer
-from kvstore.data.rdb import (
+from kvstore.data.rdb.crc64 import crc64
+from kvstore.data.rdb.serialization import (
     Content,
     ExpiringHashValue,
     Group,

@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.data.dump import encode_dump
-from kvstore.data.rdb import ExpiringHashValue, HashValue, ListValue
+from kvstore.data.rdb.serialization import ExpiringHashValue, HashValue, ListValue
 from kvstore.protocol.replies import Argv
 from kvstore.state.payload import PLAIN, encode_batch
 from kvstore.state.store import KeyValueStore

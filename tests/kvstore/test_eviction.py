@@ -8,7 +8,7 @@ from random import Random
 import pytest
 import redis
 
-from kvstore.data.key_uses import KeyUses
+from kvstore.data.engine.key_access import KeyUses
 from kvstore.server.listener import TCPServer
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state.eviction import Evictor

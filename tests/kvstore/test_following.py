@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.data.changes import Touched
+from kvstore.data.engine.dirty_rows import Touched
 from kvstore.errors import BadRequestError
 from kvstore.protocol.plain_runs import PlainSets, plain_sets
 from kvstore.protocol.replies import Argv, Reply

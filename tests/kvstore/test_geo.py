@@ -11,9 +11,9 @@ from zlib import crc32
 import pytest
 
 from benchmarks.blocks import new_store, write
-from kvstore.data import geohash
-from kvstore.data.geohash import Area, Place
-from kvstore.data.trigonometry import arcsine, cosine, sine
+from kvstore.data.zset import geohash
+from kvstore.data.zset.geohash import Area, Place
+from kvstore.data.zset.trigonometry import arcsine, cosine, sine
 from tests.support.states import NOW, read_made
 
 Function = Callable[[float], float]

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 import redis
 
-from kvstore.data.changes import Table
+from kvstore.data.engine.dirty_rows import Table
 from kvstore.errors import MovedAwayError
 from kvstore.feeds import changed_keys
 from kvstore.protocol.replies import Reply

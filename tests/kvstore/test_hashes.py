@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.data.hashes import find_fields
+from kvstore.data.basic_types.hashes import find_fields
+from kvstore.data.engine.execution_context import Event, ExpiredKeysError
 from kvstore.data.keys import PURGED_FIELDS_MAX
-from kvstore.data.moment import Event, ExpiredKeysError
 from kvstore.protocol.replies import Reply
 from kvstore.state.store import KeyValueStore
 from kvstore.state.upkeep import purge_request

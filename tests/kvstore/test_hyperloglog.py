@@ -9,8 +9,8 @@ import pytest
 
 from benchmarks.blocks import new_store, write
 from kvstore.commands.dispatch import check
-from kvstore.data import hyperloglog
-from kvstore.data.hyperloglog import ELEMENT_BYTES_MAX, HyperLogLog
+from kvstore.data.basic_types import hyperloglog
+from kvstore.data.basic_types.hyperloglog import ELEMENT_BYTES_MAX, HyperLogLog
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.replies import Reply
 from kvstore.state.store import KeyValueStore

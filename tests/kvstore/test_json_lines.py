@@ -7,7 +7,13 @@ from typing import Final
 import pytest
 
 from kvstore.client.json_lines import Entry, parse_entry
-from kvstore.data.rdb import ExpiringHashValue, HashValue, ListValue, SortedSetValue, StreamValue
+from kvstore.data.rdb.serialization import (
+    ExpiringHashValue,
+    HashValue,
+    ListValue,
+    SortedSetValue,
+    StreamValue,
+)
 from kvstore.errors import BadRequestError
 
 NOW_MS: Final = 1_800_000_000_000

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from kvstore.data.key_order import KeyOrder
+from kvstore.data.engine.scan_order import KeyOrder
 from kvstore.protocol.replies import Reply
 from kvstore.state.payload import enclosed
 from kvstore.state.store import KeyValueStore

@@ -20,7 +20,7 @@ from benchmarks.blocks import new_store
 from kvstore.access.users import User, default_user
 from kvstore.commands import registry
 from kvstore.commands.dispatch import check
-from kvstore.data.value_types import Value
+from kvstore.data.engine.value_types import Value
 from kvstore.errors import KVError
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv

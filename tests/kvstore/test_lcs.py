@@ -9,7 +9,7 @@ import redis
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.data.lcs import CELLS_MAX, common_bytes, growth
+from kvstore.data.basic_types.lcs import CELLS_MAX, common_bytes, growth
 from kvstore.server.listener import TCPServer
 from tests.support.prompt_node import client_of
 

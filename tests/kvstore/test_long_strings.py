@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.commands.registry import REQUESTS
-from kvstore.data import blocks, keyspace, long_strings
-from kvstore.data.value_types import unpack
+from kvstore.data.engine import block_strings, blocks, keyspace
+from kvstore.data.engine.value_types import unpack
 from kvstore.protocol.replies import Pieces, Reply
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM, USERS_LEVEL
@@ -25,7 +25,7 @@ def tiny_blocks() -> Iterator[None]:
     """Let a few bytes be a long string."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(keyspace, "STRING_BYTES_MAX", 40)
-        for module in (blocks, long_strings):
+        for module in (blocks, block_strings):
             patch.setattr(module, "PIECE_BYTES", 16)
         yield
 

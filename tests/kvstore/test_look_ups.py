@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.state.store import READ_WORDS_MAX, KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import agree_on

@@ -6,12 +6,12 @@ import random
 
 import pytest
 
-from kvstore.data.block_list import BlockList
-from kvstore.data.block_map import BlockMap
-from kvstore.data.blocks import Blocks
-from kvstore.data.collection import _GAP, escape, escape_all, unescape_all
-from kvstore.data.layout import BLOCK_BYTES_MAX
-from kvstore.data.sorted_sets import SortedSet
+from kvstore.data.engine.block_layout import BLOCK_BYTES_MAX
+from kvstore.data.engine.block_list import BlockList
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.engine.collection import _GAP, escape, escape_all, unescape_all
+from kvstore.data.zset.sorted_set import SortedSet
 from tests.kvstore.test_blocks import check_blocks
 
 # Texts that are marks, or look like what stands between texts that are encoded together.

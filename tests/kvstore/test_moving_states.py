@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.data.changes import Slice
+from kvstore.data.engine.dirty_rows import Slice
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
 from kvstore.state.state_rows import StateHeader

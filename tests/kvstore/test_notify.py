@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.data.moment import Event
+from kvstore.data.engine.execution_context import Event
 from kvstore.protocol.notify import messages, parse_classes, show_classes
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM

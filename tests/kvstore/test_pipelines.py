@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from kvstore.access.users import default_user
 from kvstore.commands import dispatch, registry
-from kvstore.data.value_types import Value
+from kvstore.data.engine.value_types import Value
 from kvstore.feeds.pubsub import Kind
 from kvstore.protocol.replies import joined
 from kvstore.protocol.resp import encode_request

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from benchmarks.blocks import new_store
 from kvstore.commands.requests import RequestParser
-from kvstore.data.changes import Copied, Slice
-from kvstore.data.keyspace import WatchedKeys
-from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.engine.dirty_rows import Copied, Slice
+from kvstore.data.engine.execution_context import ExpiredKeysError
+from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.errors import KVError
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PlainGets, PlainSets

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.data.packed import decompress, read_listpack, write_listpack
-from kvstore.data.rdb import (
+from kvstore.data.rdb.listpack import decompress, read_listpack, write_listpack
+from kvstore.data.rdb.serialization import (
     Content,
     HashValue,
     ListValue,

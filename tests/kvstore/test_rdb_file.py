@@ -13,8 +13,8 @@ import pytest
 
 from kvstore.client.append_only import find_log
 from kvstore.client.rdb_file import LibraryCode, check, records
-from kvstore.data.crc64 import crc64
-from kvstore.data.rdb import HashValue, RdbError
+from kvstore.data.rdb.crc64 import crc64
+from kvstore.data.rdb.serialization import HashValue, RdbError
 from tests.support.rdb_values import VALUES
 
 _VECTOR_SET = bytes.fromhex("81bde72da2bb1eb400")  # the number of that module's type

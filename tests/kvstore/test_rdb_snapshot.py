@@ -14,7 +14,13 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.client.rdb_file import LibraryCode, Record, records
-from kvstore.data.rdb import ExpiringHashValue, HashValue, ListValue, SetValue, in_order
+from kvstore.data.rdb.serialization import (
+    ExpiringHashValue,
+    HashValue,
+    ListValue,
+    SetValue,
+    in_order,
+)
 from kvstore.state import rdb_snapshot
 from kvstore.state.libraries import Library, encode_libraries
 from kvstore.state.rdb_snapshot import Dialect

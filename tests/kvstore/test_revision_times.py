@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
-from kvstore.data import revision_times
-from kvstore.data.revision_times import JUST_NOW, RevisionTimes
+from kvstore.data.engine import revision_times
+from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
 
 LOOK_MS = 100
 

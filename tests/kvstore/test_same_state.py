@@ -15,7 +15,7 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.commands.dispatch import check
-from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Later, Reply
 from kvstore.protocol.resp import encode_reply

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.commands.registry import COMMANDS
-from kvstore.data.value_types import WrongTypeError
+from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv
 from kvstore.scripts import observer

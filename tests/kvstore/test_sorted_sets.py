@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.blocks import new_store, write
-from kvstore.data.blocks import Blocks
-from kvstore.data.sorted_sets import SortedSet
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.zset.sorted_set import SortedSet
 from tests.kvstore.test_blocks import check_blocks
 from tests.support.states import flush, load, open_db, write_lines
 

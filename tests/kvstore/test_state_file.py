@@ -23,8 +23,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.data import keyspace
-from kvstore.data.changes import Slice, Table
+from kvstore.data.engine import keyspace
+from kvstore.data.engine.dirty_rows import Slice, Table
 from kvstore.state import snapshots, state_file, state_rows
 from kvstore.state.snapshots import verify_stream
 from kvstore.state.state_file import StateDb
@@ -591,7 +591,7 @@ def test_open_when_another_process_has_the_state_then_it_says_so(
 SAVING_PROGRAM = """
 import pathlib, random, sys
 import psutil
-from kvstore.data.changes import Slice, Table
+from kvstore.data.engine.dirty_rows import Slice, Table
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_rows import StateHeader
 

@@ -14,9 +14,9 @@ import pytest
 
 from kvstore.commands.dispatch import ENTRIES, check
 from kvstore.commands.registry import COMMANDS, INTERNAL
-from kvstore.data.keyspace import EXPIRED_KEYS_BYTES_MAX
-from kvstore.data.long_strings import VALUE_BYTES_MAX
-from kvstore.data.moment import Deadline, ExpiredKeysError
+from kvstore.data.engine.block_strings import VALUE_BYTES_MAX
+from kvstore.data.engine.execution_context import Deadline, ExpiredKeysError
+from kvstore.data.engine.keyspace import EXPIRED_KEYS_BYTES_MAX
 from kvstore.errors import KVError, MismatchError, TooLargeError
 from kvstore.protocol.replies import OK, Reply, SimpleString
 from kvstore.state.payload import encode_payload
@@ -358,7 +358,7 @@ def test_append_when_the_value_would_pass_512_mb_is_refused(
 ) -> None:
     """A value may be as long as in Redis (proto-max-bulk-len), and no longer."""
     assert VALUE_BYTES_MAX == 512 * 1024 * 1024
-    monkeypatch.setattr("kvstore.data.long_strings.VALUE_BYTES_MAX", 4)
+    monkeypatch.setattr("kvstore.data.engine.block_strings.VALUE_BYTES_MAX", 4)
     node.write(b"APPEND", b"a", b"1234")
 
     reply = node.write(b"APPEND", b"a", b"5")

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from kvstore.data.changes import KeyRow, Slice, Table
+from kvstore.data.engine.dirty_rows import KeyRow, Slice, Table
 from kvstore.state import exactly_once
 from kvstore.state.store import FLUSH_ROWS_MAX, HISTORY_ENTRIES, KeyValueStore
 from tests.support.states import NOW, state, write, write_lines

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.state.payload import IN_DATABASE, enclosed, encode_batch, encode_payload, in_words

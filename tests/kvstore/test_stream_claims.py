@@ -11,8 +11,8 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.commands.blocking import Queue, claim_wait_ms
 from kvstore.commands.registry import required_level
-from kvstore.data.stream_state import Stream
-from kvstore.data.value_types import STREAM
+from kvstore.data.engine.value_types import STREAM
+from kvstore.data.stream.stream_state import Stream
 from kvstore.protocol.replies import NULL_ARRAY
 from kvstore.server.listener import TCPServer
 from kvstore.state.store import KeyValueStore
@@ -209,7 +209,7 @@ def test_claim_that_is_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluster) 
 def test_approximate_trimming_counts_pending_entries_against_its_limit(
     store: KeyValueStore, line: str, length: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.data.streams._TRIMMED_MAX", 2)
+    monkeypatch.setattr("kvstore.data.stream.stream_commands._TRIMMED_MAX", 2)
     _do(store, "XACK s g 3")
 
     _do(store, line)

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.data.blocks import Blocks
 from kvstore.data.dump import encode_dump
-from kvstore.data.rdb import Group, Pending, StreamValue
-from kvstore.data.stream_entries import Entries, Entry
-from kvstore.data.stream_ids import ID_MAX, pack_id, unpack_id
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.rdb.serialization import Group, Pending, StreamValue
+from kvstore.data.stream.entries import Entries, Entry
+from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
 from kvstore.protocol.replies import OK, Reply
 from kvstore.state.store import KeyValueStore
 from kvstore.version import IDLE_TIMES_LEVEL

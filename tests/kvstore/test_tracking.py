@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.data.changes import Touched
+from kvstore.data.engine.dirty_rows import Touched
 from kvstore.feeds.tracking import Tracking
 from kvstore.feeds.tracking_table import Cache, Mode
 from kvstore.protocol.replies import OK

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvstore.data.unique_times import SET_BACK_US, UniqueTimes, digit_of_term, slot_of_node
+from kvstore.data.engine.unique_times import SET_BACK_US, UniqueTimes, digit_of_term, slot_of_node
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of

@@ -39,7 +39,7 @@ def newer_program(directory: Path) -> Path:
             (r'VERSION: Final = "[^"]*"', 'VERSION: Final = "9.9"'),
             (rf"level={PROGRAM.level},", f"level={level},"),
         ],
-        "kvstore/data/strings.py": [
+        "kvstore/data/basic_types/strings.py": [
             (
                 r'@commands.write\("APPEND key value"',
                 rf'@commands.write("APPENDIX key value", "9", level={level})\n\g<0>',

@@ -13,7 +13,7 @@ from weakref import ref
 import pytest
 
 from kvstore.client import KVStoreClient
-from kvstore.data.changes import Changes, Table
+from kvstore.data.engine.dirty_rows import Changes, Table
 from kvstore.feeds.blocked_clients import BlockedClient
 from kvstore.server.listener import TCPServer
 from kvstore.state.state_machine import commands_in

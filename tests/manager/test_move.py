@@ -19,7 +19,7 @@ import redis
 from redis.exceptions import MovedError
 
 from kvstore.data.dump import encode_dump, with_trailer
-from kvstore.data.rdb import ExpiringHashValue, RdbError, SetValue
+from kvstore.data.rdb.serialization import ExpiringHashValue, RdbError, SetValue
 from kvstore.errors import MovedAwayError
 from kvstore.manager import move
 from kvstore.manager.move_check import Findings, wrong_host

@@ -23,7 +23,7 @@ from kvstore.client import set_requests
 from kvstore.client.loader import load
 from kvstore.client.login import Login
 from kvstore.data.dump import decode_dump, encode_dump
-from kvstore.data.rdb import Content, ExpiringHashValue, in_order
+from kvstore.data.rdb.serialization import Content, ExpiringHashValue, in_order
 from kvstore.manager import redis_import, redis_server
 from kvstore.manager.import_record import ImportRecord
 from kvstore.manager.ports import free_ports

@@ -931,7 +931,7 @@ MUTANTS: Final = (
     Mutant(
         "flush-sees-later-writes",
         "a flush hands out rows as they are now, not as they were when it began",
-        "kvstore/data/changes.py",
+        "kvstore/data/engine/dirty_rows.py",
         "        if self._flush is not None:\n            self._flush.keep(key)\n",
         "",
         "tests/kvstore/test_store_flush.py::test_flush_when_rows_change_meanwhile_hands_out_the_old_ones",
@@ -1040,7 +1040,7 @@ MUTANTS: Final = (
     Mutant(
         "hash-without-deadline",
         "the state hash leaves out when keys expire",
-        "kvstore/data/keyspace.py",
+        "kvstore/data/engine/keyspace.py",
         " + version + deadline\n",
         " + version\n",
         "tests/kvstore/test_store.py::test_state_hash_when_any_part_differs_is_another",
@@ -1048,7 +1048,7 @@ MUTANTS: Final = (
     Mutant(
         "hash-keeps-the-deleted",
         "the state hash still counts deleted keys",
-        "kvstore/data/keyspace.py",
+        "kvstore/data/engine/keyspace.py",
         "        self.hash -= self._record_hash(key, value, version, deadline or _NO_DEADLINE)\n",
         "",
         "tests/kvstore/test_store.py::test_command_when_said_is_answered_as_redis_does",
@@ -1074,7 +1074,7 @@ MUTANTS: Final = (
     Mutant(
         "flush-forgets-sets",
         "a key that was saved, and is then set together with others, is not saved again",
-        "kvstore/data/keyspace.py",
+        "kvstore/data/engine/keyspace.py",
         "        self._flushed_revision = self.moment.revision\n",
         "",
         "tests/kvstore/test_plain_runs.py::test_sets_when_done_together_then_all_is_as_after_one_by_one",
@@ -1083,7 +1083,7 @@ MUTANTS: Final = (
     Mutant(
         "blocks-joined-without-boundary",
         "a node goes on with another boundary of two blocks that became one than a restart finds",
-        "kvstore/data/collection.py",
+        "kvstore/data/engine/collection.py",
         "                    directory.firsts[stays] = directory.firsts[left]\n",
         "",
         "tests/kvstore/test_blocks.py::test_map_in_blocks_holds_what_a_dict_does",
@@ -1091,7 +1091,7 @@ MUTANTS: Final = (
     Mutant(
         "older-block-stays",
         "elements move to a block that a scan has left behind",
-        "kvstore/data/collection.py",
+        "kvstore/data/engine/collection.py",
         "                    if directory.keys[goes] > directory.keys[stays]:\n",
         "                    if directory.keys[goes] < directory.keys[stays]:\n",
         "tests/kvstore/test_blocks.py::test_scan_misses_no_name_that_is_there_all_the_while",
@@ -1099,7 +1099,7 @@ MUTANTS: Final = (
     Mutant(
         "merged-beside-the-place",
         "many removals put the wrong neighbours into one block, and leave small ones",
-        "kvstore/data/collection.py",
+        "kvstore/data/engine/collection.py",
         "            self._merge(at - bisect_left(empty, at))\n",
         "            self._merge(at)\n",
         "tests/kvstore/test_many_elements.py::test_blocks_that_many_removals_leave_are_merged",
@@ -1107,7 +1107,7 @@ MUTANTS: Final = (
     Mutant(
         "texts-split-at-a-gap-of-their-own",
         "a name that looks like what stands between names is stored as two",
-        "kvstore/data/collection.py",
+        "kvstore/data/engine/collection.py",
         "    return found if len(found) == len(texts) else [*map(convert, texts)]\n",
         "    return found\n",
         "tests/kvstore/test_many_elements.py::test_texts_are_encoded_together_as_one_by_one",
@@ -1115,7 +1115,7 @@ MUTANTS: Final = (
     Mutant(
         "chance-of-another-revision",
         "SPOP gives a script another member than it takes away",
-        "kvstore/data/chance.py",
+        "kvstore/data/engine/rng.py",
         'b"%d %d %b" % (moment.next_revision,',
         'b"%d %d %b" % (moment.revision,',
         "tests/kvstore/test_script_replies.py"
@@ -1124,7 +1124,7 @@ MUTANTS: Final = (
     Mutant(
         "removed-member-keeps-its-rank",
         "a sorted set still has a removed member in its order",
-        "kvstore/data/sorted_sets.py",
+        "kvstore/data/zset/sorted_set.py",
         "        self._order.remove(code + member)\n        return True\n",
         "        return True\n",
         "tests/kvstore/test_sorted_sets.py::test_sorted_set_holds_what_a_dict_does",
@@ -1132,7 +1132,7 @@ MUTANTS: Final = (
     Mutant(
         "ids-of-the-clock-alone",
         "two entries of a stream get one id if they come in the same millisecond",
-        "kvstore/data/streams.py",
+        "kvstore/data/stream/stream_commands.py",
         "        return max(first_id_at(stream.now_ms), last_id + 1)\n",
         "        return first_id_at(stream.now_ms)\n",
         "tests/kvstore/test_streams.py::test_entries_of_one_millisecond_get_ids_that_rise",
@@ -1572,7 +1572,7 @@ MUTANTS: Final = (
     Mutant(
         "expired-by-the-readers-clock",
         "a read hides a key that is due by this node's clock, though the log has not deleted it",
-        "kvstore/data/moment.py",
+        "kvstore/data/engine/execution_context.py",
         "            raise ExpiredKeysError\n",
         "            return True\n",
         "tests/kvstore/test_store.py::test_read_when_a_key_is_due_asks_for_a_stamp",
@@ -1621,7 +1621,7 @@ MUTANTS: Final = (
     Mutant(
         "deadlines-forgotten",
         "the heap of deadlines is rebuilt empty",
-        "kvstore/data/keyspace.py",
+        "kvstore/data/engine/keyspace.py",
         "        for key, deadline in self._deadlines.items():\n",
         "        for key, deadline in ():\n",
         "tests/kvstore/test_store.py::test_due_when_deadlines_were_tidied_up_still_names_the_rest",
@@ -1679,7 +1679,7 @@ MUTANTS: Final = (
     Mutant(
         "hash-of-two-levels",
         "when the level rises, only the keys that change get the new kind of hash",
-        "kvstore/data/keyspace.py",
+        "kvstore/data/engine/keyspace.py",
         "        self._record_hash = _record_hash\n        self.hash = self.recompute_hash()\n",
         "        self._record_hash = _record_hash\n",
         "tests/kvstore/test_agreement.py::test_level_when_it_rises_then_the_hash_covers_the_older_keys_too",

@@ -13,7 +13,8 @@ from typing import Final
 
 import pytest
 
-from kvstore.data import layout, stream_entries
+from kvstore.data.engine import block_layout
+from kvstore.data.stream import entries
 from kvstore.state.store import KeyValueStore
 from tests.offered.make_log import recorded
 
@@ -38,12 +39,12 @@ def test_log_of_an_earlier_version_gives_the_same_state(log: Path) -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", [name for name in vars(layout) if name.isupper()])
+@pytest.mark.parametrize("name", [name for name in vars(block_layout) if name.isupper()])
 def test_recorded_log_shows_any_change_of_the_layout(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stream_entries._short_layout.cache_clear()
-    number: float = vars(layout)[name]
+    entries._short_layout.cache_clear()
+    number: float = vars(block_layout)[name]
     for module in [m for m in sys.modules.values() if m.__name__.startswith("kvstore.data")]:
         for attribute in (name, "_fill_factor"):
             for owner in (
@@ -54,6 +55,6 @@ def test_recorded_log_shows_any_change_of_the_layout(
                     monkeypatch.setattr(owner, attribute, OTHERS.get(name, number * 2))
 
     differs = next(differing_entries(LOGS[0]), None) is not None
-    stream_entries._short_layout.cache_clear()
+    entries._short_layout.cache_clear()
 
     assert differs

@@ -35,7 +35,7 @@ from contextlib import nullcontext
 from functools import partial
 from itertools import chain, islice
 
-from kvstore.data.changes import Slice
+from kvstore.data.engine.dirty_rows import Slice
 from kvstore.state.payload import decode_payload, restamped
 from kvstore.state.store import Flush, Result
 from kvstore.version import PROGRAM, USERS_LEVEL, WITNESS_LEVEL

@@ -31,7 +31,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from kvstore.data.changes import KeyRow
+from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.protocol.replies import Argv
 from kvstore.state.store import KeyValueStore, Result
 from kvstore.version import ENVELOPES_LEVEL

@@ -22,7 +22,7 @@ import kvstore.commands.dispatch
 import kvstore.commands.registry
 import kvstore.state.store
 import kvstore.state.upkeep
-from kvstore.data.keyspace import Keyspace
+from kvstore.data.engine.keyspace import Keyspace
 from kvstore.protocol.command import ONE, Command
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.version import PROGRAM

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Reply
 from kvstore.state.payload import decode_payload, enclosed, encode_batches, encode_payload

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.data.changes import Touched
+from kvstore.data.engine.dirty_rows import Touched
 from kvstore.feeds.effects import Effects
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply

@@ -23,7 +23,7 @@ from kvstore.client.calls import OPEN_SESSION
 from kvstore.commands.dispatch import check
 from kvstore.commands.registry import acting
 from kvstore.commands.requests import RequestParser
-from kvstore.data.moment import ExpiredKeysError
+from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import (
     AccessError,
     KVError,

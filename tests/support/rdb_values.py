@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from kvstore.data.rdb import (
+from kvstore.data.rdb.serialization import (
     Content,
     ExpiringHashValue,
     Group,

@@ -9,16 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-from kvstore.data import (
-    block_list,
-    block_map,
-    blocks,
-    collection,
-    keyspace,
-    long_strings,
-    stream_entries,
-)
-from kvstore.data.changes import KeyRow, SessionRow, Slice, Table
+from kvstore.data.engine import block_list, block_map, block_strings, blocks, collection, keyspace
+from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, Table
+from kvstore.data.stream import entries
 from kvstore.protocol.replies import Later, Reply
 from kvstore.state.payload import encode_payload
 from kvstore.state.snapshots import SnapshotReader
@@ -40,8 +33,8 @@ _SMALL: Final = {
     "PIECE_BYTES": 16,
 }
 _SIZED: Final = (
-    *(block_list, block_map, blocks, collection, keyspace, long_strings),
-    stream_entries,
+    *(block_list, block_map, blocks, collection, keyspace, block_strings),
+    entries,
 )
 
 # Index, stamp, hash, and the rows of both tables.

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
-from kvstore.data.changes import KeyRow, SessionRow, Slice, Table
+from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, Table
 from kvstore.state.store import LEVEL_1, Agreement, Flush, KeyValueStore
 from tests.raft.support.raft_servers import SimState
 from tests.support.states import by_database, write_slice

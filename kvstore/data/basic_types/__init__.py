@@ -1,0 +1,1 @@
+"""Commands on strings, bitmaps, lists, sets, hashes and HyperLogLogs."""

@@ -1,0 +1,320 @@
+"""The commands on bits. Bit 0 is the highest one of the first byte."""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import reduce
+from typing import Final, NamedTuple
+
+from kvstore.data.engine.block_strings import (
+    VALUE_BYTES_MAX,
+    LongString,
+    edit_string,
+    find_string,
+    require_length,
+    save_string,
+)
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import options_of, parse_int, syntax_error
+from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("bitmap", level=4)
+
+_NO_OFFSET: Final = "bit offset is not an integer or out of range"
+
+
+def parse_offset(text: bytes, bits: int = 1) -> int:
+    """The place of a field of so many bits; raises BadRequestError."""
+    try:
+        offset = parse_int(text)
+    except BadRequestError:
+        raise BadRequestError(_NO_OFFSET) from None
+    if not 0 <= offset <= 8 * VALUE_BYTES_MAX - bits:
+        raise BadRequestError(_NO_OFFSET)
+    return offset
+
+
+# ---- One bit -----------------------------------------------------------------------------------
+
+
+def parse_getbit(argv: Argv) -> int:
+    """The offset that GETBIT names. Raises BadRequestError."""
+    return parse_offset(argv[2])
+
+
+@commands.read("GETBIT key offset", "2.2.0 fast", parse_getbit)
+def getbit(keys: Keyspace, key: bytes, offset: int) -> Reply:
+    """Returns one bit of a value. Bit 0 is the highest of the first byte."""
+    return _field(find_string(keys, key) or b"", offset, 1)
+
+
+def parse_setbit(argv: Argv) -> tuple[int, int]:
+    """The place and the bit; raises BadRequestError."""
+    offset = parse_offset(argv[2])
+    if argv[3] not in {b"0", b"1"}:
+        raise BadRequestError("bit is not an integer or out of range")
+    return offset, int(argv[3])
+
+
+@commands.write("SETBIT key offset bit", "2.2.0", parse_setbit)
+def setbit(keys: Keyspace, key: bytes, asked: tuple[int, int]) -> Reply:
+    """Sets one bit of a value. Returns the old bit."""
+    offset, bit = asked
+    value = edit_string(keys, key)
+    old_bit = _field(value, offset, 1)
+    _set_field(value, offset, 1, bit)
+    _put_if_changed(keys, key, value)
+    return old_bit
+
+
+def _put_if_changed(keys: Keyspace, key: bytes, value: bytearray | LongString) -> None:
+    if value.is_changed if isinstance(value, LongString) else bytes(value) != keys.get(key):
+        save_string(keys, key, value, "setbit")
+
+
+# ---- Ranges ------------------------------------------------------------------------------------
+
+
+_CHUNK_BYTES: Final = 64 * 1024  # Python serves no other thread while it works on one
+_ELEMENT_BYTES: Final = 256  # that take as long as one element of a collection
+
+
+def _chunks(
+    keys: Keyspace, value: bytes | LongString, span: range
+) -> Iterator[tuple[int, int, int]]:
+    """A span of bits in chunks: the position after each, how many bits it has, and these as an integer."""
+    for start in span[:: 8 * _CHUNK_BYTES]:
+        stop = min(start + 8 * _CHUNK_BYTES, span.stop)
+        keys.blocks.require_few((stop - start) // (8 * _ELEMENT_BYTES))
+        yield stop, stop - start, _field(value, start, stop - start)
+
+
+def _range(value: bytes | LongString, words: Sequence[bytes]) -> range:
+    """The positions of the bits that ``start end BYTE|BIT`` stands for. Raises BadRequestError."""
+    if len(words) > 3:
+        raise syntax_error()
+    start = parse_int(words[0]) if words else 0
+    end = parse_int(words[1]) if len(words) > 1 else -1
+    unit = words[2].upper() if len(words) > 2 else b"BYTE"
+    if unit not in {b"BYTE", b"BIT"}:
+        raise syntax_error()
+    bits = 8 if unit == b"BYTE" else 1
+    length = len(value) * 8 // bits
+    start, end = (max(place + length if place < 0 else place, 0) for place in (start, end))
+    end = min(end, length - 1)
+    return range(start * bits, (end + 1) * bits)
+
+
+@commands.read("BITCOUNT key [start end [BYTE|BIT]]", "2.6.0")
+def bitcount(keys: Keyspace, key: bytes, words: Argv) -> Reply:
+    """Counts the bits that are 1."""
+    value = find_string(keys, key)
+    if value is None:
+        return 0
+    if len(words) == 1:
+        raise syntax_error()
+    if len(words) in (2, 3) and parse_int(words[1]) < parse_int(words[0]) < 0:
+        return 0  # whatever the unit is, as in Redis
+    return sum(bits.bit_count() for _, _, bits in _chunks(keys, value, _range(value, words)))
+
+
+def parse_bitpos(argv: Argv) -> int:
+    """The bit that BITPOS looks for; raises BadRequestError."""
+    bit = parse_int(argv[2])
+    if bit not in {0, 1}:
+        raise BadRequestError("The bit argument must be 1 or 0.")
+    return bit
+
+
+@commands.read("BITPOS key bit [start [end [BYTE|BIT]]]", "2.8.7", parse_bitpos)
+def bitpos(keys: Keyspace, key: bytes, argv: Argv, bit: int) -> Reply:
+    """Returns the position of the first bit that is 0 or 1, or -1."""
+    value = find_string(keys, key)
+    if value is None:
+        return -1 if bit else 0
+    span = _range(value, argv[3:])
+    if not span:
+        return -1
+    for stop, count, bits in _chunks(keys, value, span):
+        if found := bits if bit else bits ^ ((1 << count) - 1):
+            return stop - found.bit_length()
+    # Zeros follow the string, unless the end of the range was given.
+    return -1 if bit or len(argv) > 4 else 8 * len(value)
+
+
+# ---- Several strings ---------------------------------------------------------------------------
+
+_OPERATIONS: Final[Mapping[bytes, Callable[[int, int], int]]] = {
+    b"AND": operator.and_,
+    b"OR": operator.or_,
+    b"XOR": operator.xor,
+}
+
+
+def parse_bitop(argv: Argv) -> bytes:
+    """The operation, if the number of keys fits it. Raises BadRequestError."""
+    name = argv[1].upper()
+    if name == b"NOT" and len(argv) != 4:
+        raise BadRequestError("BITOP NOT must be called with a single source key.")
+    if name != b"NOT" and name not in _OPERATIONS:
+        raise syntax_error()
+    return name
+
+
+@commands.write(
+    "BITOP operation key source [source ...]", "2.6.0: OW update, RO access", parse_bitop
+)
+def bitop(keys: Keyspace, key: bytes, sources: Argv, name: bytes) -> Reply:
+    """Combines values bit by bit (AND, OR, XOR or NOT), and stores the result in a key.
+
+    Shorter strings are followed by zeros. The reply is the length of the result.
+    """
+    values = [find_string(keys, source) or b"" for source in sources]
+    length = max(map(len, values))
+    if not length:
+        if keys.get(key) is not None:
+            keys.delete(key)
+        return 0
+    numbers = (int.from_bytes(value[:].ljust(length, b"\0")) for value in values)
+    if name == b"NOT":
+        result = next(numbers) ^ ((1 << 8 * length) - 1)
+    else:
+        result = reduce(_OPERATIONS[name], numbers)
+    keys.put(key, result.to_bytes(length))
+    return length
+
+
+# ---- Fields of several bits --------------------------------------------------------------------
+
+_TYPE: Final = re.compile(rb"([iu])([1-9][0-9]?)")
+
+
+class _Operation(NamedTuple):
+    """One operation of BITFIELD."""
+
+    name: bytes  # GET, SET or INCRBY
+    is_signed: bool
+    bits: int
+    offset: int
+    amount: int = 0
+    overflow: bytes = b"WRAP"  # or SAT or FAIL
+
+    def fitted(self, number: int) -> int | None:
+        """The number as this field can hold it; None if it does not fit and that is an error."""
+        low = -(1 << (self.bits - 1)) if self.is_signed else 0
+        high = low + (1 << self.bits) - 1
+        if low <= number <= high:
+            return number
+        match self.overflow:
+            case b"WRAP":
+                return (number - low) % (1 << self.bits) + low
+            case b"SAT":
+                return max(low, min(number, high))
+        return None
+
+
+def parse_bitfield(argv: Argv) -> Sequence[_Operation]:
+    """The operations of BITFIELD or BITFIELD_RO; raises BadRequestError."""
+    operations = list(_operations(argv[2:]))
+    if argv[0].upper() == b"BITFIELD_RO" and any(each.name != b"GET" for each in operations):
+        raise BadRequestError("BITFIELD_RO only supports the GET subcommand")
+    return operations
+
+
+_WIDTHS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
+
+
+def _operations(words: Argv) -> Iterator[_Operation]:
+    overflow = b"WRAP"
+    for name, rest in options_of(words, _WIDTHS):
+        if len(rest) != _WIDTHS.get(name):
+            raise syntax_error()
+        if name == b"OVERFLOW":
+            overflow = rest[0].upper()
+            if overflow not in {b"WRAP", b"SAT", b"FAIL"}:
+                raise BadRequestError("Invalid OVERFLOW type specified")
+        elif name == b"GET":
+            yield _Operation(name, *_place(*rest))
+        else:
+            yield _Operation(name, *_place(*rest[:2]), parse_int(rest[2]), overflow)
+
+
+def _only_reads(argv: Argv) -> bool:
+    return all(name not in (b"SET", b"INCRBY") for name, _ in options_of(argv[2:], _WIDTHS))
+
+
+def _place(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
+    """Whether a field is signed, its size and its place."""
+    found = _TYPE.fullmatch(kind)
+    if found is None or (bits := int(found[2])) > (64 if found[1] == b"i" else 63):
+        raise BadRequestError(
+            "Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but "
+            "i64 is."
+        )
+    if offset.startswith(b"#"):  # the number of a field, if all have this size
+        offset = b"%d" % (parse_offset(offset[1:]) * bits)
+    return found[1] == b"i", bits, parse_offset(offset, bits)
+
+
+@commands.write(
+    "BITFIELD key [GET type offset|SET type offset n|INCRBY type offset n|OVERFLOW WRAP|OVERFLOW "
+    "SAT|OVERFLOW FAIL ...]",
+    "3.2.0",
+    parse_bitfield,
+    only_reads=_only_reads,
+)
+@commands.read("BITFIELD_RO key [GET type offset ...]", "6.0.0 fast", parse_bitfield)
+def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Reply:
+    """Reads and changes integers of 1 to 64 bits within a value, such as u8 or i16.
+
+    BITFIELD_RO: Like BITFIELD, but can only read.
+
+    The value grows even if nothing comes to stand there.
+    """
+    value = edit_string(keys, key)
+    ends = [(each.offset + each.bits + 7) // 8 for each in operations if each.name != b"GET"]
+    value.extend(bytes(max(0, max(ends, default=0) - len(value))))
+    replies: list[Reply] = []
+    for each in operations:
+        number = _field(value, each.offset, each.bits)
+        if each.is_signed and number >> (each.bits - 1):
+            number -= 1 << each.bits
+        if each.name == b"GET":
+            replies.append(number)
+            continue
+        # An unsigned field takes a negative number for one of 64 bits.
+        amount = each.amount if each.is_signed else each.amount % (1 << 64)
+        new_number = each.fitted(amount if each.name == b"SET" else number + each.amount)
+        if new_number is None:
+            replies.append(None)
+            continue
+        _set_field(value, each.offset, each.bits, new_number % (1 << each.bits))
+        replies.append(number if each.name == b"SET" else new_number)
+    if ends:
+        _put_if_changed(keys, key, value)
+    return replies
+
+
+# ---- Bits of a string --------------------------------------------------------------------------
+
+
+def _field(value: bytes | bytearray | LongString, offset: int, bits: int) -> int:
+    """Some bits as an integer; zeros follow the string."""
+    first, end = offset // 8, (offset + bits + 7) // 8
+    number = int.from_bytes(value[first:end].ljust(end - first, b"\0"))
+    return number >> (8 * end - offset - bits) & ((1 << bits) - 1)
+
+
+def _set_field(value: bytearray | LongString, offset: int, bits: int, number: int) -> None:
+    """Put a number into some bits. The string grows if it has to."""
+    first, end = offset // 8, (offset + bits + 7) // 8
+    require_length(end)
+    value.extend(bytes(max(0, end - len(value))))
+    shift = 8 * end - offset - bits
+    mask = ((1 << bits) - 1) << shift
+    whole = int.from_bytes(value[first:end]) & ~mask | number << shift
+    value[first:end] = whole.to_bytes(end - first)

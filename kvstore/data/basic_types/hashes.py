@@ -1,0 +1,568 @@
+"""The commands on hashes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Final, NamedTuple
+
+from kvstore.data.basic_types.strings import add_decimals
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.execution_context import Deadline
+from kvstore.data.engine.expiring_fields import ExpiringFields
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.rng import ranks_to_read
+from kvstore.data.engine.scan_options import check_cursor, parse_scan_options, scan_names
+from kvstore.data.engine.value_types import HASH
+from kvstore.data.keys import ExpireOptions
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import (
+    EXPIRY_OPTIONS,
+    INT64_MAX,
+    INT64_MIN,
+    Expiry,
+    canonical_int,
+    infinite_result,
+    invalid_expiry,
+    is_infinite,
+    parse_decimal,
+    parse_draw,
+    parse_expiry,
+    parse_int,
+    printable,
+    wrong_arity,
+)
+from kvstore.protocol.replies import OK, Argv, Pairs, Reply
+
+commands: Final = Commands("hash", level=6)
+
+Fields = BlockMap | ExpiringFields
+
+
+def find_fields(keys: Keyspace, key: bytes) -> Fields:
+    """The fields that a key holds; none if there is no such key. Raises WrongTypeError."""
+    return keys.open(key, HASH, _opened)
+
+
+def _opened(keys: Keyspace, parts: Sequence[bytes]) -> Fields:
+    if len(parts) == 1:
+        return BlockMap(keys.blocks, parts[0])
+    return ExpiringFields(keys.blocks, keys.moment, *parts)
+
+
+def _save(keys: Keyspace, key: bytes, fields: Fields, event: str) -> None:
+    kept = (HASH, (fields.part,)) if isinstance(fields, BlockMap) else fields.kept()
+    keys.update(key, *kept, event)
+
+
+# ---- Reading -----------------------------------------------------------------------------------
+
+
+@commands.read("HGET key field", "2.0.0 fast")
+def hget(keys: Keyspace, key: bytes, field: bytes) -> Reply:
+    """Returns the value of a field, or null."""
+    return find_fields(keys, key).get(field)
+
+
+@commands.read("HMGET key field [field ...]", "2.0.0 fast")
+def hmget(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Returns the values of several fields."""
+    return [*map(find_fields(keys, key).get, names)]
+
+
+@commands.read("HGETALL key", "2.0.0 brief")
+def hgetall(keys: Keyspace, key: bytes) -> Reply:
+    """Returns all fields of a hash with their values."""
+    groups = find_fields(keys, key).word_groups()
+    return keys.blocks.reply(dict(zip(w[::2], w[1::2], strict=True)) for w in groups)
+
+
+@commands.read("HKEYS key", "2.0.0 brief")
+def hkeys(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the names of all fields."""
+    groups = find_fields(keys, key).word_groups()
+    return keys.blocks.reply(words[::2] for words in groups)
+
+
+@commands.read("HVALS key", "2.0.0 brief")
+def hvals(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the values of all fields."""
+    groups = find_fields(keys, key).word_groups()
+    return keys.blocks.reply(words[1::2] for words in groups)
+
+
+@commands.read("HLEN key", "2.0.0 fast: RO")
+def hlen(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the number of fields."""
+    return len(find_fields(keys, key))
+
+
+@commands.read("HEXISTS key field", "2.0.0 fast: RO")
+def hexists(keys: Keyspace, key: bytes, field: bytes) -> Reply:
+    """Returns 1 if a field exists, else 0."""
+    return int(field in find_fields(keys, key))
+
+
+@commands.read("HSTRLEN key field", "3.2.0 fast: RO")
+def hstrlen(keys: Keyspace, key: bytes, field: bytes) -> Reply:
+    """Returns the length of a field's value in bytes."""
+    return len(find_fields(keys, key).get(field) or b"")
+
+
+def parse_hrandfield(argv: Argv) -> tuple[int | None, bool]:
+    """How many fields to draw, and whether with their values; raises BadRequestError."""
+    return parse_draw(argv, b"WITHVALUES")
+
+
+@commands.read("HRANDFIELD key [count [WITHVALUES]]", "6.2.0", parse_hrandfield)
+def hrandfield(keys: Keyspace, key: bytes, asked: tuple[int | None, bool]) -> Reply:
+    """Returns one random field, or several. With a negative count, fields can repeat."""
+    (count, with_values), fields = asked, find_fields(keys, key)
+    ranks = ranks_to_read(keys, len(fields), count)
+    pairs = fields.draw(ranks)
+    if with_values:
+        return Pairs(pairs)
+    names = [name for name, _ in pairs]
+    return names if count is not None else names[0] if names else None
+
+
+@commands.read(
+    "HSCAN key cursor [MATCH pattern|COUNT count|NOVALUES ...]", "2.8.0", check=check_cursor
+)
+def hscan(keys: Keyspace, argv: Argv) -> Reply:
+    """Returns the next cursor, and some fields with their values.
+
+    Each field that is there from the first call of a scan to the last is in one of the replies.
+    """
+    cursor, pairs = scan_names(find_fields(keys, argv[1]), argv)
+    if pairs and parse_scan_options(argv, 3).no_values:
+        return [cursor, [name for name, _ in pairs]]
+    return [cursor, Pairs(pairs).flat()]
+
+
+# ---- Writing -----------------------------------------------------------------------------------
+
+
+def pairs_of(argv: Argv) -> Argv:
+    """Fields and values in turns. Raises BadRequestError for a field without a value."""
+    if len(argv) % 2:
+        raise wrong_arity(argv[0].decode())
+    return argv[2:]
+
+
+@commands.write("HSET key field value [field value ...]", "2.0.0 fast plain: RW update", pairs_of)
+def hset(keys: Keyspace, key: bytes, words: Argv) -> int:
+    """Sets fields of a hash. Returns how many are new."""
+    fields = find_fields(keys, key)
+    if len(words) == 2:  # as most often: one field
+        count = int(fields.put(words[0], words[1]))
+    else:
+        count = fields.put_all(zip(words[::2], words[1::2], strict=True))
+    _save(keys, key, fields, "hset")
+    return count
+
+
+@commands.write("HMSET key field value [field value ...]", "2.0.0 fast plain: RW update", pairs_of)
+def hmset(keys: Keyspace, key: bytes, words: Argv) -> Reply:
+    """The same as HSET, but returns OK."""
+    hset(keys, key, words)
+    return OK
+
+
+@commands.write("HSETNX key field value", "2.0.0 fast: RW insert")
+def hsetnx(keys: Keyspace, key: bytes, field: bytes, value: bytes) -> Reply:
+    """Sets a field if it does not exist. Returns 1 or 0."""
+    fields = find_fields(keys, key)
+    if field in fields:
+        return 0
+    fields.put(field, value)
+    _save(keys, key, fields, "hset")
+    return 1
+
+
+@commands.write("HDEL key field [field ...]", "2.0.0 fast frees: RW delete")
+def hdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Deletes fields. Returns how many existed."""
+    fields = find_fields(keys, key)
+    count = fields.remove_all(names)
+    if count:
+        _save(keys, key, fields, "hdel")
+    return count
+
+
+def _number(fields: Fields, name: bytes) -> bytes:
+    """What a field holds that a command adds to."""
+    value = fields.get(name)
+    return b"0" if value is None else value
+
+
+def _replace_value(fields: Fields, name: bytes, number: bytes) -> None:
+    """Set a field, which goes on to expire when it did."""
+    if isinstance(fields, ExpiringFields) and name in fields:
+        fields = fields.values
+    fields.put(name, number)
+
+
+def parse_hincrby(argv: Argv) -> int:
+    """The number that HINCRBY adds; raises BadRequestError."""
+    return parse_int(argv[3])
+
+
+@commands.write("HINCRBY key field increment", "2.0.0 fast numbers", parse_hincrby)
+def hincrby(keys: Keyspace, key: bytes, field: bytes, amount: int) -> Reply:
+    """Adds to an integer in a field. Returns the result."""
+    fields = find_fields(keys, key)
+    number = canonical_int(_number(fields, field))
+    if number is None:
+        raise BadRequestError("hash value is not an integer")
+    number += amount
+    if not INT64_MIN <= number <= INT64_MAX:
+        raise BadRequestError("increment or decrement would overflow")
+    _replace_value(fields, field, b"%d" % number)
+    _save(keys, key, fields, "hincrby")
+    return number
+
+
+def parse_hincrbyfloat(argv: Argv) -> Decimal:
+    """The number that HINCRBYFLOAT adds; raises BadRequestError."""
+    if is_infinite(argv[3]):
+        raise BadRequestError("value is NaN or Infinity")
+    return parse_decimal(argv[3])
+
+
+@commands.write("HINCRBYFLOAT key field increment", "2.6.0 fast", parse_hincrbyfloat)
+def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> Reply:
+    """Adds to a number in a field, which can have a fraction. Returns the result."""
+    fields = find_fields(keys, key)
+    old_value = _number(fields, field)
+    if is_infinite(old_value):
+        raise infinite_result()
+    try:
+        number = parse_decimal(old_value)
+    except BadRequestError:
+        raise BadRequestError("hash value is not a float") from None
+    value = add_decimals(number, amount)
+    _replace_value(fields, field, value)
+    _save(keys, key, fields, "hincrbyfloat")
+    return value
+
+
+# ---- Fields that expire ------------------------------------------------------------------------
+
+# Redis' replies for one field.
+_NO_FIELD: Final = -2
+_NO_DEADLINE: Final = -1
+_NOT_MET: Final = 0
+_DONE: Final = 1
+_DELETED: Final = 2
+
+_EXPIRY_MS_MAX: Final = 2**46 - 1  # as in Redis
+
+
+def _expiring_fields(keys: Keyspace, key: bytes) -> ExpiringFields:
+    return ExpiringFields(keys.blocks, keys.moment, *keys.parts(key, HASH))
+
+
+def parse_names(argv: Argv) -> Argv:
+    """The names in ``HTTL key FIELDS numfields field ...``. Raises BadRequestError."""
+    if argv[2].upper() != b"FIELDS":
+        raise BadRequestError("Mandatory argument FIELDS is missing or not at the right position")
+    count = canonical_int(argv[3])
+    if count is None or count < 1:
+        raise BadRequestError("Number of fields must be a positive integer")
+    if count != len(argv) - 4:
+        raise BadRequestError("The `numfields` parameter must match the number of arguments")
+    return argv[4:]
+
+
+def _split_fields(words: Argv, width: int = 1) -> tuple[Argv, Argv]:
+    """The options, and what stands behind ``FIELDS numfields``: so many words for each field.
+
+    Options may stand on both sides. Raises BadRequestError.
+    """
+    at = next((at for at, word in enumerate(words) if word.upper() == b"FIELDS"), None)
+    if at is None:
+        raise BadRequestError("missing FIELDS argument")
+    count = canonical_int(words[at + 1]) if at + 1 < len(words) else None
+    if count is None or count < 1:
+        raise BadRequestError("Parameter `numFields` should be greater than 0")
+    end = at + 2 + count * width
+    if end > len(words):
+        raise BadRequestError("wrong number of arguments")
+    return [*words[:at], *words[end:]], words[at + 2 : end]
+
+
+def _parse_field_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
+    expiry = parse_expiry(amount, unit, command)
+    if expiry.ms < 0:
+        raise BadRequestError("invalid expire time, must be >= 0")
+    if expiry.ms > _EXPIRY_MS_MAX:
+        raise invalid_expiry(command)
+    return expiry
+
+
+class ExpireFieldsOptions(NamedTuple):
+    """The arguments of HEXPIRE and its kin."""
+
+    options: ExpireOptions
+    names: Argv
+
+    @property
+    def expiry(self) -> Expiry:
+        return self.options.expiry
+
+
+def parse_hexpire(argv: Argv) -> ExpireFieldsOptions:
+    """Raises BadRequestError."""
+    name = argv[0].upper()
+    expiry = _parse_field_expiry(argv[2], name, name)
+    options, names = _split_fields(argv[3:])
+    flags = {word.upper() for word in options}
+    for word in options:
+        if word.upper() not in {b"NX", b"XX", b"GT", b"LT"}:
+            raise BadRequestError(f"unknown argument: {printable(word)}")
+    if len(flags) > 1:
+        raise BadRequestError("Multiple condition flags specified")
+    conditions = [flag in flags for flag in (b"NX", b"XX", b"GT", b"LT")]
+    return ExpireFieldsOptions(ExpireOptions(expiry, *conditions), names)
+
+
+@commands.write(
+    "HEXPIRE key seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_hexpire,
+)
+@commands.write(
+    "HPEXPIRE key milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_hexpire,
+)
+@commands.write(
+    "HEXPIREAT key unix-seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_hexpire,
+)
+@commands.write(
+    "HPEXPIREAT key unix-milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_hexpire,
+)
+def hexpire(keys: Keyspace, key: bytes, asked: ExpireFieldsOptions) -> Reply:
+    """Sets how long fields live. Returns for each 1, 0 if not changed, 2 if deleted, -2 if missing.
+
+    HPEXPIRE: Like HEXPIRE, in milliseconds.
+    HEXPIREAT: Sets the Unix time when fields expire. Returns the same as HEXPIRE.
+    HPEXPIREAT: Like HEXPIREAT, in milliseconds.
+    """
+    options, names = asked
+    fields = _expiring_fields(keys, key)
+    deadline, replies = keys.deadline_after(options.expiry), []
+    for name in names:
+        if name not in fields:
+            replies.append(_NO_FIELD)
+        elif options.allow(_deadline_ms(keys, fields, name), keys.moment.deadline_ms(deadline)):
+            replies.append(_expire(keys, fields, name, deadline))
+        else:
+            replies.append(_NOT_MET)
+    if max(replies) > _NOT_MET:
+        _save(keys, key, fields, "hexpire" if _DONE in replies else "hdel")
+    return replies
+
+
+def _deadline_ms(keys: Keyspace, fields: ExpiringFields, name: bytes) -> int | None:
+    deadline = fields.deadline(name)
+    return None if deadline is None else keys.moment.deadline_ms(deadline)
+
+
+def _expire(keys: Keyspace, fields: ExpiringFields, name: bytes, deadline: Deadline) -> int:
+    """Let a field expire then, or delete it if that has passed."""
+    if keys.moment.has_passed(deadline):
+        fields.remove(name)
+        return _DELETED
+    fields.set_deadline(name, deadline)
+    return _DONE
+
+
+@commands.write(
+    "HPERSIST key FIELDS numfields field [field ...]", "7.4.0 fast frees: RW update", parse_names
+)
+def hpersist(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Removes the expiry of fields. Returns for each 1, -1 if it has none, -2 if missing."""
+    fields = _expiring_fields(keys, key)
+    replies = [_persist(fields, name) for name in names]
+    if _DONE in replies:
+        _save(keys, key, fields, "hpersist")
+    return replies
+
+
+def _persist(fields: ExpiringFields, name: bytes) -> int:
+    if name not in fields:
+        return _NO_FIELD
+    if fields.deadline(name) is None:
+        return _NO_DEADLINE
+    fields.set_deadline(name, None)
+    return _DONE
+
+
+@commands.read("HTTL key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+@commands.read("HPTTL key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+@commands.read("HEXPIRETIME key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+@commands.read("HPEXPIRETIME key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+def httl(keys: Keyspace, key: bytes, argv: Argv, names: Argv) -> Reply:
+    """Returns the seconds until fields expire; -1 if never, -2 if missing.
+
+    HPTTL: Like HTTL, in milliseconds.
+    HEXPIRETIME: Returns the Unix time when fields expire; -1 if never, -2 if missing.
+    HPEXPIRETIME: Like HEXPIRETIME, in milliseconds.
+    """
+    fields = _expiring_fields(keys, key)
+    word, moment = argv[0].upper(), keys.moment
+    from_ms = moment.now_ms if word.endswith(b"TTL") else -moment.clock_offset_ms
+    unit_ms = 1 if word.startswith(b"HP") else 1000
+    replies = []
+    for name in names:
+        deadline_ms = _deadline_ms(keys, fields, name)
+        if name not in fields:
+            replies.append(_NO_FIELD)
+        elif deadline_ms is None:
+            replies.append(_NO_DEADLINE)
+        else:
+            replies.append(-((from_ms - deadline_ms) // unit_ms))  # rounded up
+    return replies
+
+
+@commands.write(
+    "HGETDEL key FIELDS numfields field [field ...]",
+    "8.0.0 fast frees: RW access delete",
+    parse_names,
+)
+def hgetdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Deletes fields. Returns their values."""
+    fields = find_fields(keys, key)
+    values: list[Reply] = []
+    for name in names:
+        values.append(fields.get(name))
+        fields.remove(name)
+    if values.count(None) < len(values):
+        _save(keys, key, fields, "hdel")
+    return values
+
+
+def _parse_field_options(
+    options: Argv, command: bytes, flags: frozenset[bytes], otherwise: bytes
+) -> tuple[set[bytes], Expiry | None]:
+    """The flags among these options, and the time. ``otherwise`` is the flag in the place of a time.
+
+    Raises BadRequestError.
+    """
+    found: set[bytes] = set()
+    expiry = None
+    rest = iter(options)
+    for option in rest:
+        word = option.upper()
+        if word in EXPIRY_OPTIONS or word == otherwise:
+            if expiry is not None or otherwise in found:
+                raise BadRequestError(
+                    f"Only one of EX, PX, EXAT, PXAT or {otherwise.decode()} arguments can be specified"
+                )
+        elif word not in flags:
+            raise BadRequestError(f"unknown argument: {printable(option)}")
+        if word in EXPIRY_OPTIONS:
+            amount = next(rest, None)
+            if amount is None:
+                raise BadRequestError("missing expire time")
+            expiry = _parse_field_expiry(amount, word, command)
+        else:
+            found.add(word)
+    return found, expiry
+
+
+class GetFieldsOptions(NamedTuple):
+    """The arguments of HGETEX."""
+
+    persists: bool
+    expiry: Expiry | None
+    names: Argv
+
+
+def parse_hgetex(argv: Argv) -> GetFieldsOptions:
+    """Raises BadRequestError."""
+    options, names = _split_fields(argv[2:])
+    flags, expiry = _parse_field_options(options, b"HGETEX", frozenset(), b"PERSIST")
+    return GetFieldsOptions(b"PERSIST" in flags, expiry, names)
+
+
+@commands.write(
+    "HGETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST] FIELDS numfields field [field ...]",
+    "8.0.0 fast frees: RW access update",
+    parse_hgetex,
+)
+def hgetex(keys: Keyspace, key: bytes, asked: GetFieldsOptions) -> Reply:
+    """Returns the values of fields, and sets or removes their expiry."""
+    persists, expiry, names = asked
+    fields = _expiring_fields(keys, key)
+    values: list[Reply] = []
+    changes = set()
+    for name in names:
+        values.append(fields.get(name))
+        if persists:
+            changes.add(_persist(fields, name))
+        elif expiry is not None and name in fields:
+            changes.add(_expire(keys, fields, name, keys.deadline_after(expiry)))
+    if _DELETED in changes:
+        _save(keys, key, fields, "hdel")
+    elif _DONE in changes:
+        _save(keys, key, fields, "hpersist" if persists else "hexpire")
+    return values
+
+
+class SetFieldsOptions(NamedTuple):
+    """The arguments of HSETEX."""
+
+    pairs: Sequence[tuple[bytes, bytes]]
+    expiry: Expiry | None
+    keep_ttl: bool
+    if_missing: bool  # FNX: only if there is none of the fields
+    if_exist: bool  # FXX: only if all are there
+
+
+def parse_hsetex(argv: Argv) -> SetFieldsOptions:
+    """Raises BadRequestError."""
+    options, words = _split_fields(argv[2:], 2)
+    conditions = frozenset((b"FNX", b"FXX"))
+    flags, expiry = _parse_field_options(options, b"HSETEX", conditions, b"KEEPTTL")
+    if conditions <= flags:
+        raise BadRequestError("Only one of FXX or FNX arguments can be specified")
+    pairs = [*zip(words[::2], words[1::2], strict=True)]
+    return SetFieldsOptions(pairs, expiry, b"KEEPTTL" in flags, b"FNX" in flags, b"FXX" in flags)
+
+
+@commands.write(
+    "HSETEX key [FNX|FXX] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL] FIELDS numfields field value [field "
+    "value ...]",
+    "8.0.0 fast: RW update",
+    parse_hsetex,
+)
+def hsetex(keys: Keyspace, key: bytes, options: SetFieldsOptions) -> Reply:
+    """Sets fields with an expiry, if none (FNX) or all (FXX) of them exist. Returns 1 or 0."""
+    fields = _expiring_fields(keys, key)
+    if (options.if_missing and any(name in fields for name, _ in options.pairs)) or (
+        options.if_exist and not all(name in fields for name, _ in options.pairs)
+    ):
+        return 0
+    deadline = None if options.expiry is None else keys.deadline_after(options.expiry)
+    if deadline is not None and keys.moment.has_passed(deadline):
+        if sum([fields.remove(name) for name, _ in options.pairs]):
+            _save(keys, key, fields, "hdel")
+        return 1
+    for name, value in options.pairs:
+        if options.keep_ttl:
+            _replace_value(fields, name, value)
+        else:
+            fields.put(name, value)
+            fields.set_deadline(name, deadline)
+    _save(keys, key, fields, "hset")
+    if deadline is not None:
+        keys.tell("hexpire", key)
+    return 1

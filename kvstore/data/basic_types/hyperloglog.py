@@ -1,0 +1,508 @@
+"""HyperLogLogs: about how many different elements were added, in 12 KB at most.
+
+An element's hash says which of 16,384 registers it belongs to, and how long a run of zeros it has.
+A register keeps the longest run. The value is a string in Redis' own format:
+
+    HYLL  encoding  3 unused bytes  the last count (8 bytes, little-endian)  registers
+
+    dense   6 bits for each register, the lowest bits first
+    sparse  00nnnnnn           n+1 registers are 0
+            01nnnnnn nnnnnnnn  the same for more of them
+            1vvvvvnn           n+1 registers are v+1
+
+The same registers can be written in several sparse ways. Changes are made as Redis makes them, so
+that its bytes are the same, but for rare cases when many registers change at once.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from math import inf, sqrt
+from typing import Final
+
+from kvstore.data.engine.block_strings import LongString, find_string
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.errors import BadRequestError, TooLargeError
+from kvstore.protocol.arguments import printable
+from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
+
+commands: Final = Commands("hyperloglog", level=6)
+
+# Its hash is computed in Python, on each node, while the store is held.
+ELEMENT_BYTES_MAX: Final = 64 * 1024
+
+_INDEX_BITS: Final = 14
+_REGISTERS: Final = 1 << _INDEX_BITS
+_HASH_BITS: Final = 64 - _INDEX_BITS  # that make a run of zeros
+_HEADER_BYTES: Final = 16
+_ENCODING: Final = 4  # where it stands
+_DENSE: Final = 0
+_SPARSE: Final = 1
+_DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
+_SPARSE_BYTES_MAX: Final = 3000  # Redis' hll-sparse-max-bytes
+_SPARSE_VALUE_MAX: Final = 32
+# The sparse encoding is written anew for so many elements at once.
+_MANY: Final = 100
+_EMPTY: Final = b"HYLL\x01" + bytes(11) + b"\x7f\xff"
+# In the last byte of the count: registers have changed since.
+_IS_OLD: Final = 0x80
+
+
+class NoHyperLogLogError(BadRequestError):
+    """The key holds another string."""
+
+    resp_code = "WRONGTYPE"
+
+    def __init__(self) -> None:
+        super().__init__("Key is not a valid HyperLogLog string value.")
+
+
+class CorruptHyperLogLogError(BadRequestError):
+    """The string begins as a HyperLogLog does, and has not as many registers."""
+
+    resp_code = "INVALIDOBJ"
+
+    def __init__(self) -> None:
+        super().__init__("Corrupted HLL object detected")
+
+
+# ---- Elements ------------------------------------------------------------------------------------
+
+_MASK: Final = 2**64 - 1
+_FACTOR: Final = 0xC6A4A7935BD1E995
+_SEED: Final = 0xADC83B19
+
+
+def _hash(element: bytes) -> int:
+    """MurmurHash64A."""
+    size = len(element)
+    number = _SEED ^ size * _FACTOR & _MASK
+    whole = size & ~7
+    for at in range(0, whole, 8):
+        part = int.from_bytes(element[at : at + 8], "little") * _FACTOR & _MASK
+        number = (number ^ (part ^ part >> 47) * _FACTOR & _MASK) * _FACTOR & _MASK
+    if whole < size:
+        number = (number ^ int.from_bytes(element[whole:], "little")) * _FACTOR & _MASK
+    number = (number ^ number >> 47) * _FACTOR & _MASK
+    return number ^ number >> 47
+
+
+def _place(element: bytes) -> tuple[int, int]:
+    """The register of an element, and the value that it has at least."""
+    number = _hash(element)
+    rest = number >> _INDEX_BITS | 1 << _HASH_BITS
+    return number % _REGISTERS, (rest & -rest).bit_length()
+
+
+# ---- All registers at once -----------------------------------------------------------------------
+# One byte for each, and no loop over them: a translation or a sum of large numbers is done in C.
+
+_LOW, _HIGH = 0x3F, 0xC0
+_ONES: Final = int.from_bytes(b"\x01" * _REGISTERS)
+
+
+def _shifted(data: bytes, left: int) -> int:
+    """Each byte shifted alone, to the right if ``left`` is negative; all as one number."""
+    table = bytes((byte << left if left > 0 else byte >> -left) & 0xFF for byte in range(256))
+    return int.from_bytes(data.translate(table))
+
+
+def _from_dense(packed: bytes) -> bytes:
+    one, two, three = packed[::3], packed[1::3], packed[2::3]
+    size = len(one)
+    mask = int.from_bytes(bytes([_LOW]) * size)
+    registers = bytearray(_REGISTERS)
+    registers[::4] = (_shifted(one, 0) & mask).to_bytes(size)
+    registers[1::4] = ((_shifted(one, -6) | _shifted(two, 2)) & mask).to_bytes(size)
+    registers[2::4] = ((_shifted(two, -4) | _shifted(three, 4)) & mask).to_bytes(size)
+    registers[3::4] = _shifted(three, -2).to_bytes(size)
+    return bytes(registers)
+
+
+def _to_dense(registers: bytes) -> bytes:
+    one, two, three, four = (registers[at::4] for at in range(4))
+    size = len(one)
+    packed = bytearray(3 * size)
+    packed[::3] = (_shifted(one, 0) | _shifted(two, 6)).to_bytes(size)
+    packed[1::3] = (_shifted(two, -2) | _shifted(three, 4)).to_bytes(size)
+    packed[2::3] = (_shifted(three, -4) | _shifted(four, 2)).to_bytes(size)
+    return bytes(packed)
+
+
+def _highest(one: bytes, other: bytes) -> bytes:
+    """The higher one of each two registers."""
+    first, second = int.from_bytes(one), int.from_bytes(other)
+    # The top bit of a byte stays if nothing has to be borrowed from it.
+    is_first = ((first | _ONES << 7) - second) >> 7 & _ONES
+    return (second ^ (first ^ second) & is_first * 0xFF).to_bytes(_REGISTERS)
+
+
+# ---- The sparse encoding -------------------------------------------------------------------------
+
+_IS_VALUE: Final = 0x80
+_ZEROS_MAX: Final = 64  # registers that one byte stands for
+_VALUES_MAX: Final = 4
+# A long run of zeros, or some of the words that are one byte.
+_WORDS: Final = re.compile(rb"[\x40-\x7f][\x00-\xff]|[^\x40-\x7f]{1,128}")
+# By such a word: how many registers it stands for, and these registers.
+_SPANS: Final = bytes((byte & 3 if byte & _IS_VALUE else byte & _LOW) + 1 for byte in range(256))
+_VALUES: Final = [
+    bytes([(byte >> 2 & 31) + 1 if byte & _IS_VALUE else 0]) * _SPANS[byte] for byte in range(256)
+]
+
+
+def _is_long(word: int) -> bool:
+    return word & _HIGH == 0x40
+
+
+def _long_span(words: bytes) -> int:
+    return int.from_bytes(words) - 0x4000 + 1
+
+
+def _from_sparse(data: bytes) -> bytes:
+    parts, size = [], 0
+    for match in _WORDS.finditer(data):
+        words = match[0]
+        if _is_long(words[0]):
+            parts.append(bytes(_long_span(words)))
+        else:
+            parts += map(_VALUES.__getitem__, words)
+        size += len(parts[-1])
+        if size > _REGISTERS:
+            break
+    registers = b"".join(parts)
+    if len(registers) != _REGISTERS:
+        raise CorruptHyperLogLogError
+    return registers
+
+
+def _run(value: int, count: int) -> bytes:
+    """So many registers with this value."""
+    if not count:
+        return b""
+    if value:
+        return bytes([_IS_VALUE | value - 1 << 2 | count - 1])
+    return bytes([count - 1]) if count <= _ZEROS_MAX else (0x4000 + count - 1).to_bytes(2)
+
+
+_RUNS: Final = re.compile(rb"\0+|([^\0])\1{0,3}")
+
+
+def _to_sparse(registers: bytes) -> bytes:
+    """The shortest way to write these."""
+    runs = (match[0] for match in _RUNS.finditer(registers))
+    return b"".join([_run(run[0], len(run)) for run in runs])
+
+
+def _find(data: bytearray, index: int) -> tuple[int, int, int, int]:
+    """The word that has a register: where it stands, its first register, how many it has.
+
+    And where the word before it stands.
+    """
+    first, before = 0, _HEADER_BYTES
+    for match in _WORDS.finditer(data, _HEADER_BYTES):
+        words, at = match[0], match.start()
+        is_long = _is_long(words[0])
+        spans = (_long_span(words),) if is_long else words.translate(_SPANS)
+        total = sum(spans)
+        if index < first + total:
+            for span in spans:
+                if index < first + span:
+                    return at, first, span, before
+                before, at, first = at, at + 1, first + span
+        first += total
+        before = at if is_long else match.end() - 1
+    raise CorruptHyperLogLogError
+
+
+def _join(data: bytearray, at: int) -> None:
+    """Make one word of equal neighbours, among the next five words."""
+    for _ in range(5):
+        if at + 1 >= len(data):
+            return
+        word, following = data[at : at + 2]
+        if not word & _IS_VALUE:
+            at += 2 if _is_long(word) else 1
+            continue
+        count = _SPANS[word] + _SPANS[following]
+        if word >> 2 == following >> 2 and count <= _VALUES_MAX:
+            data[at : at + 2] = bytes([word & ~3 | count - 1])
+        else:
+            at += 1
+
+
+# ---- One HyperLogLog -----------------------------------------------------------------------------
+
+
+class HyperLogLog:
+    """A value that changes."""
+
+    def __init__(self, data: bytes | None) -> None:
+        """None: there is none yet."""
+        self._data = bytearray(data or _EMPTY)
+
+    def value(self) -> bytes:
+        """What the key has to hold after a change."""
+        self._data[_HEADER_BYTES - 1] |= _IS_OLD
+        return bytes(self._data)
+
+    def registers(self) -> bytes:
+        return _registers(bytes(self._data))
+
+    def raise_register(self, index: int, value: int) -> bool:
+        """Let a register have at least this value; whether that is a change."""
+        if self._data[_ENCODING] == _SPARSE:
+            return self._raise_sparse(index, value)
+        byte, shift = divmod(index * 6, 8)
+        byte += _HEADER_BYTES
+        pair = int.from_bytes(self._data[byte : byte + 2], "little")
+        old = pair >> shift & _LOW
+        if old >= value:
+            return False
+        pair += value - old << shift
+        size = min(2, len(self._data) - byte)
+        self._data[byte : byte + size] = pair.to_bytes(size, "little")
+        return True
+
+    def _raise_sparse(self, index: int, value: int) -> bool:
+        data = self._data
+        at, first, span, before = _find(data, index)
+        old = _VALUES[data[at]][0] if data[at] & _IS_VALUE else 0
+        if old >= value:
+            return False
+        if value <= _SPARSE_VALUE_MAX:
+            end = first + span
+            words = _run(old, index - first) + _run(value, 1) + _run(old, end - index - 1)
+            size = 2 if _is_long(data[at]) else 1
+            more_bytes = len(words) - size
+            if more_bytes <= 0 or len(data) + more_bytes <= _SPARSE_BYTES_MAX:
+                data[at : at + size] = words
+                _join(data, before)
+                return True
+        self.fill(self.registers())
+        return self.raise_register(index, value)
+
+    def add(self, elements: Sequence[bytes]) -> bool:
+        """Whether any register has changed."""
+        places = [*map(_place, elements)]
+        if len(places) <= _MANY or self._data[_ENCODING] == _DENSE:
+            return sum([self.raise_register(*place) for place in places]) > 0
+        registers = bytearray(_REGISTERS)
+        for index, value in places:
+            registers[index] = max(registers[index], value)
+        return self.merge(bytes(registers))
+
+    def merge(self, registers: bytes) -> bool:
+        """Let each register have at least the value that it has here; whether any has changed."""
+        own = self.registers()
+        highest = _highest(own, registers)
+        if self._data[_ENCODING] == _SPARSE and max(highest) <= _SPARSE_VALUE_MAX:
+            words = _to_sparse(highest)
+            if _HEADER_BYTES + len(words) <= _SPARSE_BYTES_MAX:
+                self._data[_HEADER_BYTES:] = words
+                return highest != own
+        self.fill(highest)
+        return highest != own
+
+    def make_dense(self) -> bytes:
+        """Keep the registers in the dense encoding; returns the value, whose count is as new as before."""
+        if self._data[_ENCODING] == _SPARSE:
+            self.fill(self.registers())
+        return bytes(self._data)
+
+    def fill(self, registers: bytes) -> None:
+        """Set all registers, and keep them in the dense encoding from now on."""
+        self._data[_ENCODING] = _DENSE
+        self._data[_HEADER_BYTES:] = _to_dense(registers)
+
+
+def _registers(data: bytes) -> bytes:
+    """All registers of a value, a byte for each. Raises CorruptHyperLogLogError."""
+    words = data[_HEADER_BYTES:]
+    return _from_sparse(words) if data[_ENCODING] == _SPARSE else _from_dense(words)
+
+
+def _joined(values: Iterable[bytes]) -> bytes:
+    """The registers that all elements of these would have made."""
+    registers = bytes(_REGISTERS)
+    for data in values:
+        registers = _highest(registers, _registers(data))
+    return registers
+
+
+# ---- The estimate --------------------------------------------------------------------------------
+# Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", arXiv:1702.01284.
+
+
+_ERTL_FACTOR: Final = 0.7213475204444817  # 1 / (2 ln 2): not every machine has the same logarithms
+
+
+def _estimate(registers: bytes) -> int:
+    """About how many elements there were. Raises CorruptHyperLogLogError."""
+    total = _REGISTERS * _tau(1 - registers.count(_HASH_BITS + 1) / _REGISTERS)
+    for value in range(_HASH_BITS, 0, -1):
+        total = (total + registers.count(value)) / 2
+    total += _REGISTERS * _sigma(registers.count(0) / _REGISTERS)
+    if not total:  # registers that no element can make
+        raise CorruptHyperLogLogError
+    return int(_ERTL_FACTOR * _REGISTERS**2 / total + 0.5)
+
+
+def _sigma(x: float) -> float:
+    if x == 1:
+        return inf
+    total, before, factor = x, -1.0, 1.0
+    while total != before:
+        x *= x
+        before = total
+        total += x * factor
+        factor *= 2
+    return total
+
+
+def _tau(x: float) -> float:
+    if x in (0, 1):
+        return 0
+    total, before, factor = 1 - x, -1.0, 1.0
+    while total != before:
+        x = sqrt(x)
+        before = total
+        factor /= 2
+        total -= (1 - x) * (1 - x) * factor
+    return total / 3
+
+
+@lru_cache(maxsize=256)
+def _count(data: bytes) -> int:
+    """The estimate of a value. Redis writes it into the value; here a read changes nothing."""
+    if not data[_HEADER_BYTES - 1] & _IS_OLD:
+        return int.from_bytes(data[_HEADER_BYTES - 8 : _HEADER_BYTES], "little")
+    return _estimate(_registers(data))
+
+
+# ---- Commands ------------------------------------------------------------------------------------
+
+
+def _value(keys: Keyspace, key: bytes) -> bytes | None:
+    """The HyperLogLog that a key holds. Raises BadRequestError for anything else."""
+    value = find_string(keys, key)
+    if value is None:
+        return None
+    if (
+        isinstance(value, LongString)
+        or len(value) < _HEADER_BYTES
+        or not value.startswith(b"HYLL")
+        or value[_ENCODING] not in (_DENSE, _SPARSE)
+        or (value[_ENCODING] == _DENSE and len(value) != _DENSE_BYTES)
+    ):
+        raise NoHyperLogLogError
+    return value
+
+
+def _values(keys: Keyspace, names: Sequence[bytes]) -> list[bytes]:
+    keys.report_expired(names)
+    return [value for name in dict.fromkeys(names) if (value := _value(keys, name)) is not None]
+
+
+def check_pfadd(argv: Argv) -> None:
+    """Raises TooLargeError for a long element."""
+    if any(len(element) > ELEMENT_BYTES_MAX for element in argv[2:]):
+        raise TooLargeError(f"an element may have {ELEMENT_BYTES_MAX} bytes at most")
+
+
+@commands.write("PFADD key [element ...]", "2.8.9 fast: RW insert", check=check_pfadd)
+def pfadd(keys: Keyspace, key: bytes, elements: Argv) -> Reply:
+    """Adds elements to a HyperLogLog. Returns 1 if its estimate may have changed, else 0."""
+    old = _value(keys, key)
+    counter = HyperLogLog(old)
+    if not counter.add(elements) and old is not None:
+        return 0
+    keys.put(key, counter.value(), keys.deadline(key), "pfadd")
+    return 1
+
+
+@commands.read("PFCOUNT key [key ...]", "2.8.9: RW access")
+def pfcount(keys: Keyspace, names: Argv) -> Reply:
+    """Estimates how many different elements were added."""
+    values = _values(keys, names)
+    if len(names) == 1:
+        return _count(*values) if values else 0
+    return _estimate(_joined(values))
+
+
+@commands.write("PFMERGE destination [source ...]", "2.8.9: RW access insert, RO access")
+def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
+    """Merges HyperLogLogs."""
+    values = _values(keys, argv[1:])
+    own = _value(keys, argv[1])
+    counter, registers = HyperLogLog(own), _joined(values)
+    if any(value[_ENCODING] == _DENSE for value in values):
+        counter.fill(registers)
+    else:
+        counter.merge(registers)
+    keys.put(argv[1], counter.value(), keys.deadline(argv[1]), "pfadd")
+    return OK
+
+
+# ---- For tests -----------------------------------------------------------------------------------
+
+
+@commands.write("PFDEBUG DECODE|ENCODING|GETREG|TODENSE key", "2.8.9 admin: RW access", level=7)
+def pfdebug(keys: Keyspace, argv: Argv) -> Reply:
+    """Shows the inside of a HyperLogLog.
+
+    As in Redis, to read the registers makes it dense.
+    """
+    _, word, key = argv
+    value = _value(keys, key)
+    if value is None:
+        raise BadRequestError("The specified key does not exist")
+    is_sparse = value[_ENCODING] == _SPARSE
+    match word.upper():
+        case b"ENCODING":
+            return SimpleString("sparse" if is_sparse else "dense")
+        case b"DECODE":
+            if not is_sparse:
+                raise BadRequestError("HLL encoding is not sparse")
+            return _shown_words(value)
+        case b"GETREG" | b"TODENSE" as name:
+            if is_sparse:
+                dense = HyperLogLog(value).make_dense()
+                keys.put(key, dense, keys.deadline(key), "", keeps_version=True)
+            return list(_registers(value)) if name == b"GETREG" else int(is_sparse)
+    raise BadRequestError(f"Unknown PFDEBUG subcommand '{printable(word)}'")
+
+
+def _shown_words(data: bytes) -> bytes:
+    """Each word of the sparse encoding, such as ``Z:16383 v:1,1``."""
+    shown = []
+    for match in _WORDS.finditer(data, _HEADER_BYTES):
+        words = match[0]
+        if _is_long(words[0]):
+            shown.append(f"Z:{_long_span(words)}")
+            continue
+        for word in words:
+            kind = f"v:{_VALUES[word][0]}," if word & _IS_VALUE else "z:"
+            shown.append(f"{kind}{_SPANS[word]}")
+    return " ".join(shown).encode()
+
+
+_TESTED: Final = (1, 100, 1000)  # elements
+_ERROR_MAX: Final = 0.05  # of an estimate; the standard error is 0.008
+
+
+def self_test() -> Reply:
+    """Whether all registers can be packed, and estimates are near. Raises BadRequestError."""
+    registers = bytes(index * index % (_LOW + 1) for index in range(_REGISTERS))
+    if _from_dense(_to_dense(registers)) != registers:
+        raise BadRequestError("TESTFAILED registers do not come back as they were")
+    for count in _TESTED:
+        counter = HyperLogLog(None)
+        counter.add([b"%d" % number for number in range(count)])
+        found = _estimate(counter.registers())
+        if abs(found - count) > count * _ERROR_MAX:
+            raise BadRequestError(f"TESTFAILED {found} is too far from {count}")
+    return OK

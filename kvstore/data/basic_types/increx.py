@@ -1,0 +1,128 @@
+"""INCREX: adds to a number within bounds, and lets it expire."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from typing import Final, NamedTuple
+
+from kvstore.data.basic_types.strings import EXACTLY, add_decimals, split_options
+from kvstore.data.engine.block_strings import find_string
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import (
+    EXPIRY_OPTIONS,
+    INT64_MAX,
+    INT64_MIN,
+    Expiry,
+    is_infinite,
+    parse_decimal,
+    parse_int,
+    parse_positive_expiry,
+    syntax_error,
+)
+from kvstore.protocol.replies import Argv, Double, Reply
+
+commands: Final = Commands("string", level=6)
+
+_FLAGS: Final = frozenset((b"SATURATE", b"PERSIST", b"ENX"))
+_VALUED: Final = frozenset((b"BYINT", b"BYFLOAT", b"LBOUND", b"UBOUND", *EXPIRY_OPTIONS))
+_FLOAT_MAX: Final = Decimal("1.18973149535723176502e4932")  # of C's long double
+
+
+class IncrexOptions(NamedTuple):
+    """The options of INCREX."""
+
+    by_float: bool
+    amount: Decimal
+    lower: Decimal
+    upper: Decimal
+    saturates: bool  # goes as far as a bound, where others do nothing
+    expiry: Expiry | None
+    if_none: bool  # ENX: only a key without a deadline gets one
+    persists: bool
+
+
+def parse_increx(argv: Argv) -> IncrexOptions:
+    """Raises BadRequestError."""
+    flags, values = split_options(argv[2:], _FLAGS, _VALUED)
+    units = EXPIRY_OPTIONS & values.keys()
+    persists, if_none, by_float = b"PERSIST" in flags, b"ENX" in flags, b"BYFLOAT" in values
+    if len(units) + persists > 1 or (persists and if_none) or (by_float and b"BYINT" in values):
+        raise syntax_error()
+    if if_none and not units:
+        raise BadRequestError("ENX flag requires an expiration")
+    expiry = None
+    for unit in units:
+        expiry = parse_positive_expiry(values[unit], unit, b"INCREX")
+    amount = _parse_number(values.get(b"BYFLOAT" if by_float else b"BYINT", b"1"), by_float)
+    lower, upper = (
+        (-_FLOAT_MAX, _FLOAT_MAX) if by_float else (Decimal(INT64_MIN), Decimal(INT64_MAX))
+    )
+    if b"LBOUND" in values:
+        lower = _parse_bound(values[b"LBOUND"], by_float)
+    if b"UBOUND" in values:
+        upper = _parse_bound(values[b"UBOUND"], by_float)
+    if lower > upper:
+        raise BadRequestError("LBOUND can't be greater than UBOUND")
+    saturates = b"SATURATE" in flags
+    return IncrexOptions(by_float, amount, lower, upper, saturates, expiry, if_none, persists)
+
+
+def _parse_number(text: bytes, by_float: bool) -> Decimal:
+    return parse_decimal(text) if by_float else Decimal(parse_int(text))
+
+
+def _parse_bound(text: bytes, by_float: bool) -> Decimal:
+    return (
+        Decimal(text.decode()) if by_float and is_infinite(text) else _parse_number(text, by_float)
+    )
+
+
+@commands.write(
+    "INCREX key [BYINT increment|BYFLOAT increment] [LBOUND min] [UBOUND max] [SATURATE] "
+    "[PERSIST|EX s [ENX]|PX ms [ENX]|EXAT s [ENX]|PXAT ms [ENX]]",
+    "8.8.0 fast: RW access update",
+    parse_increx,
+)
+def increx(keys: Keyspace, key: bytes, options: IncrexOptions) -> Reply:
+    """Adds to a number unless it would leave its bounds. Returns the number, and how much was added."""
+    old_value = find_string(keys, key)
+    text = b"0" if old_value is None else old_value if isinstance(old_value, bytes) else b""
+    number = _parse_number(text, options.by_float)
+    total = EXACTLY.add(number, options.amount)
+    if not options.lower <= total <= options.upper:
+        if not options.saturates:
+            return [_as_reply(number, options), _as_reply(Decimal(0), options)]
+        total = min(max(total, options.lower), options.upper)
+    added = EXACTLY.subtract(total, number)
+    if not options.by_float and not INT64_MIN <= added <= INT64_MAX:
+        raise BadRequestError("applied increment would overflow")
+    reply: Reply = [_as_reply(total, options), _as_reply(added, options)]
+    value, deadline = add_decimals(total, Decimal(0)), keys.deadline(key)
+    event = "incrbyfloat" if options.by_float else "incrby"
+    if options.expiry is not None and not (options.if_none and deadline is not None):
+        keys.put(key, value, keys.deadline_after(options.expiry), event)
+        keys.tell("expire", key)
+    else:
+        keys.put(key, value, None if options.persists else deadline, event)
+        if options.persists and deadline is not None:
+            keys.tell("persist", key)
+    return reply
+
+
+class _Digits(Double):
+    """A number with all digits that are kept of it. A float may have fewer."""
+
+    text = b""
+
+    def digits(self) -> bytes:
+        return self.text
+
+
+def _as_reply(number: Decimal, options: IncrexOptions) -> Reply:
+    if not options.by_float:
+        return int(number)
+    reply = _Digits(number)
+    reply.text = add_decimals(number, Decimal(0))
+    return reply

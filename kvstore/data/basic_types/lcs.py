@@ -1,0 +1,135 @@
+"""LCS: the longest common subsequence of two values.
+
+Source: H. Hyyrö, "Bit-parallel LCS-length computation revisited", 2004. Python's integers hold any
+number of bits, so one row of the usual table costs a few additions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from kvstore.data.engine.block_strings import find_string
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import WrongTypeError
+from kvstore.errors import BadRequestError, TooLargeError
+from kvstore.protocol.arguments import parse_int, syntax_error
+from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("string")
+
+# The product of both lengths, as in Redis. At most, the rows take 16 MiB for a moment.
+CELLS_MAX: Final = 2**27
+
+
+class Options(NamedTuple):
+    """What LCS is to tell."""
+
+    only_length: bool = False
+    places: bool = False  # where the common parts are, instead of what they are
+    with_lengths: bool = False
+    length_min: int = 0  # of the parts whose places are told
+
+
+def parse_lcs(argv: Argv) -> Options:
+    """The options of LCS. Raises BadRequestError."""
+    options = Options()
+    rest = iter(argv[3:])
+    for word in rest:
+        match word.upper():
+            case b"LEN":
+                options = options._replace(only_length=True)
+            case b"IDX":
+                options = options._replace(places=True)
+            case b"WITHMATCHLEN":
+                options = options._replace(with_lengths=True)
+            case b"MINMATCHLEN" if (length := next(rest, None)) is not None:
+                options = options._replace(length_min=parse_int(length))
+            case _:
+                raise syntax_error()
+    if options.only_length and options.places:
+        raise BadRequestError("If you want both the length and indexes, please just use IDX.")
+    return options
+
+
+@commands.read("LCS key key [LEN|IDX|MINMATCHLEN length|WITHMATCHLEN ...]", "7.0.0", parse_lcs)
+def lcs(keys: Keyspace, names: Argv, options: Options) -> Reply:
+    """Returns the longest common subsequence of two values, its length, or its positions."""
+    try:
+        one, another = (find_string(keys, key) or b"" for key in names[:2])
+    except WrongTypeError:
+        raise BadRequestError("The specified keys must contain string values") from None
+    if len(one) * len(another) > CELLS_MAX:
+        raise TooLargeError(f"LCS compares values whose lengths multiplied are {CELLS_MAX} at most")
+    if not (len(one) and len(another)):
+        one = another = b""
+    keys.blocks.require_few(len(one) + len(another))
+    one, another = one[:], another[:]
+    if options.only_length and len(one) > len(another):  # each byte of the first one makes a row
+        one, another = another, one
+    rows = growth(one, another)
+    length = rows[-1].bit_count()
+    if options.only_length:
+        return length
+    pairs = list(common_bytes(one, another, rows))
+    if not options.places:
+        return bytes(one[i] for i, _ in reversed(pairs))
+    matches: list[Reply] = []
+    for i, j, count in _parts(pairs):
+        if count >= options.length_min:
+            place: list[Reply] = [[i, i + count - 1], [j, j + count - 1]]
+            matches.append([*place, count] if options.with_lengths else place)
+    return {b"matches": matches, b"len": length}
+
+
+def growth(one: bytes, another: bytes) -> list[int]:
+    """For each beginning of ``one``, from the empty one on: where its LCS with ``another`` grows.
+
+    Bit j is 1 if the LCS is longer with ``another[: j + 1]`` than with ``another[:j]``.
+    """
+    all_places = (1 << len(another)) - 1
+    places = {byte: _places(another, byte) for byte in set(one)}
+    stays = all_places  # the bits of the row, turned round
+    rows = [0]
+    for byte in one:
+        matching = stays & places[byte]
+        stays = ((stays + matching) | (stays - matching)) & all_places
+        rows.append(stays ^ all_places)
+    return rows
+
+
+def _places(text: bytes, byte: int) -> int:
+    """The places of this byte as bits; bit 0 is the first place."""
+    digits = bytearray(b"0" * 256)
+    digits[byte] = ord("1")
+    return int(text[::-1].translate(digits) or b"0", 2)
+
+
+def common_bytes(one: bytes, another: bytes, rows: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """The places of each common byte in both texts, from the last one to the first.
+
+    There may be several longest common texts. This finds the one that Redis finds.
+    """
+    i, j = len(one), len(another)
+    while i and j:
+        if one[i - 1] == another[j - 1]:
+            i, j = i - 1, j - 1
+            yield i, j
+        elif rows[i] >> (j - 1) & 1:
+            i -= 1
+        else:  # to the next byte that is common, or at which the row grows
+            grows_at = (rows[i] & (1 << j) - 1).bit_length()
+            j = max(grows_at, another.rfind(one[i - 1], grows_at, j) + 1)
+
+
+def _parts(pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int, int]]:
+    """Where each part that is in one piece begins in both texts, and how long it is."""
+    count = 1
+    for (i, j), (next_i, next_j) in pairwise([*pairs, (-2, -2)]):
+        if (next_i, next_j) == (i - 1, j - 1):
+            count += 1
+        else:
+            yield i, j, count
+            count = 1

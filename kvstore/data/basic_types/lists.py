@@ -1,0 +1,390 @@
+"""The commands on lists.
+
+The blocking commands answer as in Redis' transactions: at once, and with null if there is nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+from kvstore.data.engine.block_list import BlockList
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import LIST
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import (
+    MultiPop,
+    check_timeout,
+    parse_int,
+    parse_limit,
+    parse_multi_pop,
+    parse_pop_count,
+    parse_wait_ms,
+    syntax_error,
+    wrong_arity,
+)
+from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply
+
+commands: Final = Commands("list", level=6)
+
+_ENDS: Final = frozenset((b"LEFT", b"RIGHT"))
+
+
+def _elements(keys: Keyspace, key: bytes) -> BlockList:
+    """The elements that a key holds; none if there is no such key. Raises WrongTypeError."""
+    return keys.open(key, LIST, _opened)
+
+
+def _opened(keys: Keyspace, parts: Sequence[bytes]) -> BlockList:
+    return BlockList(keys.blocks, parts[0])
+
+
+def _save(keys: Keyspace, key: bytes, elements: BlockList, event: str) -> None:
+    keys.update(key, LIST, (elements.part,), event)
+
+
+# ---- Reading -----------------------------------------------------------------------------------
+
+
+@commands.read("LLEN key", "1.0.0 fast: RO")
+def llen(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the length of a list."""
+    return len(_elements(keys, key))
+
+
+def parse_range(argv: Argv) -> tuple[int, int]:
+    """The first and the last index of LRANGE or LTRIM; raises BadRequestError."""
+    return parse_int(argv[2]), parse_int(argv[3])
+
+
+def _bounds(indexes: tuple[int, int], length: int) -> tuple[int, int]:
+    """The same for a list of this length, as in a slice of Python."""
+    first, last = (index + length if index < 0 else index for index in indexes)
+    return max(first, 0), last + 1
+
+
+@commands.read("LRANGE key start stop", "1.0.0 brief numbers", parse_range)
+def lrange(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
+    """Returns the elements from start to stop. -1 is the last element."""
+    elements = _elements(keys, key)
+    start, stop = _bounds(indexes, len(elements))
+    steps = keys.blocks.steps(min(stop, len(elements)) - start)
+    return keys.blocks.reply(elements.slice(start + a, start + b) for a, b in steps)
+
+
+def _index(word: bytes, elements: BlockList) -> int | None:
+    """The place that an index names, which may count from the end; None: there is none."""
+    index = parse_int(word)
+    index += len(elements) if index < 0 else 0
+    return index if 0 <= index < len(elements) else None
+
+
+@commands.read("LINDEX key index", "1.0.0 brief")
+def lindex(keys: Keyspace, key: bytes, index: bytes) -> Reply:
+    """Returns one element, or null."""
+    elements = _elements(keys, key)
+    if not len(elements) or (at := _index(index, elements)) is None:
+        return None
+    return elements.slice(at, at + 1)[0]
+
+
+class LposOptions(NamedTuple):
+    """The options of LPOS."""
+
+    rank: int = 1  # of the first match to report; less than 0: from the tail
+    limit: int | None = None  # of matches; 0: all; None: one, by itself
+    length: int = 0  # how many elements to compare; 0: all
+
+
+def parse_lpos(argv: Argv) -> LposOptions:
+    """The options of LPOS; raises BadRequestError."""
+    options = LposOptions()
+    words = iter(argv[3:])
+    for word in words:
+        value = next(words, None)
+        match word.upper():
+            case b"RANK" if value is not None:
+                options = options._replace(rank=parse_int(value))
+                if not options.rank:
+                    raise BadRequestError(_RANK_ZERO)
+            case b"COUNT" if value is not None:
+                options = options._replace(limit=parse_limit(value, "COUNT"))
+            case b"MAXLEN" if value is not None:
+                options = options._replace(length=parse_limit(value, "MAXLEN"))
+            case _:
+                raise syntax_error()
+    return options
+
+
+_RANK_ZERO: Final = (
+    "RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative "
+    "to start from the end of the list"
+)
+
+
+@commands.read("LPOS key element [RANK rank] [COUNT count] [MAXLEN length]", "6.0.6", parse_lpos)
+def lpos(keys: Keyspace, key: bytes, element: bytes, options: LposOptions) -> Reply:
+    """Returns the position of an element, or several positions."""
+    rank, limit, length = options
+    places = _elements(keys, key).indexes(element, backwards=rank < 0, length=length or None)
+    found = islice(places, abs(rank) - 1, None)
+    return next(found, None) if limit is None else [*islice(found, limit or None)]
+
+
+# ---- Adding ------------------------------------------------------------------------------------
+
+
+def _is_left(name: bytes) -> bool:
+    """Whether a command such as LPUSH is about the head."""
+    return name[:1] in b"lL"
+
+
+@commands.write("LPUSH key element [element ...]", "1.0.0 fast: RW insert")
+@commands.write("RPUSH key element [element ...]", "1.0.0 fast: RW insert")
+@commands.write("LPUSHX key element [element ...]", "2.2.0 fast: RW insert")
+@commands.write("RPUSHX key element [element ...]", "2.2.0 fast: RW insert")
+def push(keys: Keyspace, argv: Argv) -> Reply:
+    """Adds elements at the head of a list. Returns its new length.
+
+    RPUSH: Adds elements at the tail of a list. Returns its new length.
+    LPUSHX: Like LPUSH, but only if the list exists.
+    RPUSHX: Like RPUSH, but only if the list exists.
+    """
+    elements = _elements(keys, argv[1])
+    if argv[0][-1:] in b"xX" and not len(elements):
+        return 0
+    left = _is_left(argv[0])
+    elements.push(*argv[2:], left=left)
+    _save(keys, argv[1], elements, "lpush" if left else "rpush")
+    return len(elements)
+
+
+def parse_linsert(argv: Argv) -> int:
+    """How many places after the pivot the new element stands; raises BadRequestError."""
+    try:
+        return (b"BEFORE", b"AFTER").index(argv[2].upper())
+    except ValueError:
+        raise syntax_error() from None
+
+
+@commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0: RW insert", parse_linsert)
+def linsert(keys: Keyspace, key: bytes, pivot: bytes, element: bytes, distance: int) -> Reply:
+    """Inserts an element before or after another. Returns the new length, or -1 if that one is missing."""
+    elements = _elements(keys, key)
+    if not len(elements):
+        return 0
+    index = next(elements.indexes(pivot), None)
+    if index is None:
+        return -1
+    elements.insert(index + distance, element)
+    _save(keys, key, elements, "linsert")
+    return len(elements)
+
+
+@commands.write("LSET key index element", "1.0.0: RW update")
+def lset(keys: Keyspace, key: bytes, index: bytes, element: bytes) -> Reply:
+    """Replaces one element."""
+    elements = _elements(keys, key)
+    if not len(elements):
+        raise BadRequestError("no such key")
+    at = _index(index, elements)
+    if at is None:
+        raise BadRequestError("index out of range")
+    elements.replace(at, element)
+    _save(keys, key, elements, "lset")
+    return OK
+
+
+# ---- Removing ----------------------------------------------------------------------------------
+
+
+def parse_lrem(argv: Argv) -> int:
+    """How many elements LREM removes; less than 0: from the tail; 0: all. Raises BadRequestError."""
+    return parse_int(argv[2])
+
+
+@commands.write("LREM key count element", "1.0.0 frees: RW delete", parse_lrem)
+def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
+    """Removes elements with this value, from the tail if count is negative. Returns how many."""
+    elements = _elements(keys, key)
+    count = elements.remove(element, abs(limit) or len(elements), backwards=limit < 0)
+    if count:
+        _save(keys, key, elements, "lrem")
+    return count
+
+
+@commands.write("LTRIM key start stop", "1.0.0 frees: RW delete", parse_range)
+def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
+    """Keeps only the elements from start to stop."""
+    elements = _elements(keys, key)
+    length = len(elements)
+    start, stop = _bounds(indexes, length)
+    elements.delete(max(start, stop), length)
+    elements.delete(0, start)
+    if len(elements) < length:
+        _save(keys, key, elements, "ltrim")
+    elif length:
+        keys.tell("ltrim", key)  # as Redis does
+    return OK
+
+
+def _pop(
+    keys: Keyspace, key: bytes, elements: BlockList, count: int, *, left: bool
+) -> Sequence[bytes]:
+    """Remove so many elements at an end, the outermost first."""
+    length = len(elements)
+    if count == 1:
+        found = [elements.pop(left=left)]
+    elif left:
+        found = elements.slice(0, count)
+        elements.delete(0, count)
+    else:
+        found = elements.slice(length - count, length)[::-1]
+        elements.delete(length - count, length)
+    _save(keys, key, elements, "lpop" if left else "rpop")
+    return found
+
+
+def parse_pop(argv: Argv) -> int | None:
+    """The same as ``parse_pop_count``, with another error for too many words."""
+    if len(argv) > 3:
+        raise wrong_arity(argv[0].decode())
+    return parse_pop_count(argv)
+
+
+@commands.write("LPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop)
+@commands.write("RPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop)
+def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
+    """Removes the first element, or several, and returns them.
+
+    RPOP: Removes the last element, or several, and returns them.
+    """
+    elements = _elements(keys, key)
+    if not len(elements):
+        return None if count is None else NULL_ARRAY
+    if count == 0:
+        return []
+    found = _pop(keys, key, elements, count or 1, left=_is_left(argv[0]))
+    return found[0] if count is None else found
+
+
+@commands.write(
+    "BLPOP key [key ...] timeout", "2.0.0 frees noscript: RW access delete", check=check_timeout
+)
+@commands.write(
+    "BRPOP key [key ...] timeout", "2.0.0 frees noscript: RW access delete", check=check_timeout
+)
+def bpop(keys: Keyspace, argv: Argv) -> Reply:
+    """Like LPOP, from the first list that is not empty. Waits up to timeout seconds for an element; 0: no
+    limit.
+
+    BRPOP: Like BLPOP, at the tail.
+    """
+    for key in argv[1:-1]:
+        if len(elements := _elements(keys, key)):
+            return [key, *_pop(keys, key, elements, 1, left=_is_left(argv[0][1:]))]
+    return NULL_ARRAY
+
+
+def parse_lmpop(argv: Argv) -> MultiPop:
+    """The arguments of LMPOP; raises BadRequestError."""
+    return parse_multi_pop(argv[1:], _ENDS)
+
+
+def parse_blmpop(argv: Argv) -> MultiPop:
+    """The arguments of BLMPOP; raises BadRequestError."""
+    options = parse_multi_pop(argv[2:], _ENDS)
+    parse_wait_ms(argv[1])
+    return options
+
+
+@commands.write(
+    "LMPOP numkeys key [key ...] LEFT|RIGHT [COUNT count]",
+    "7.0.0 frees: RW access delete",
+    parse_lmpop,
+)
+@commands.write(
+    "BLMPOP timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
+    "7.0.0 frees: RW access delete",
+    parse_blmpop,
+)
+def lmpop(keys: Keyspace, options: MultiPop) -> Reply:
+    """Removes elements from the first list that is not empty, and returns them.
+
+    BLMPOP: Like LMPOP, but waits for an element as BLPOP does.
+    """
+    for key in options.keys:
+        if len(elements := _elements(keys, key)):
+            return [key, _pop(keys, key, elements, options.limit, left=options.end == b"LEFT")]
+    return NULL_ARRAY
+
+
+# ---- Moving ------------------------------------------------------------------------------------
+
+
+def parse_lmove(argv: Argv) -> tuple[bytes, bytes]:
+    """The ends of LMOVE, those of the source and of the destination; raises BadRequestError."""
+    ends = argv[3].upper(), argv[4].upper()
+    if not _ENDS.issuperset(ends):
+        raise syntax_error()
+    return ends
+
+
+def parse_blmove(argv: Argv) -> tuple[bytes, bytes]:
+    """The same for BLMOVE, which also has a timeout."""
+    ends = parse_lmove(argv)
+    parse_wait_ms(argv[5])
+    return ends
+
+
+@commands.write(
+    "LMOVE source destination LEFT|RIGHT LEFT|RIGHT",
+    "6.2.0 numbers: RW access delete, RW insert",
+    parse_lmove,
+)
+@commands.write(
+    "BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout",
+    "6.2.0 noscript: RW access delete, RW insert",
+    parse_blmove,
+)
+def lmove(keys: Keyspace, source: bytes, destination: bytes, ends: tuple[bytes, bytes]) -> Reply:
+    """Moves an element from one end of a list to an end of another list, and returns it.
+
+    BLMOVE: Like LMOVE, but waits for an element as BLPOP does.
+    """
+    return _move(keys, source, destination, ends[0] == b"LEFT", ends[1] == b"LEFT")
+
+
+@commands.write("RPOPLPUSH source destination", "1.2.0: RW access delete, RW insert")
+@commands.write(
+    "BRPOPLPUSH source destination timeout",
+    "2.2.0 noscript: RW access delete, RW insert",
+    check=check_timeout,
+)
+def rpoplpush(keys: Keyspace, source: bytes, destination: bytes) -> Reply:
+    """Moves the last element of a list to the head of another list, and returns it.
+
+    BRPOPLPUSH: Like RPOPLPUSH, but waits for an element as BLPOP does.
+    """
+    return _move(keys, source, destination, from_left=False, to_left=True)
+
+
+def _move(
+    keys: Keyspace, source: bytes, destination: bytes, from_left: bool, to_left: bool
+) -> Reply:
+    """Take an element from an end of a list to an end of another one, or of the same."""
+    elements = _elements(keys, source)
+    if not len(elements):
+        return None
+    others = elements if source == destination else _elements(keys, destination)
+    value = elements.pop(left=from_left)
+    others.push(value, left=to_left)
+    _save(keys, destination, others, "lpush" if to_left else "rpush")
+    event = "lpop" if from_left else "rpop"
+    if elements is others:
+        keys.tell(event, source)
+    else:
+        _save(keys, source, elements, event)
+    return value

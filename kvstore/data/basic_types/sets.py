@@ -1,0 +1,279 @@
+"""The commands on sets. A set is a map without values."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import reduce
+from itertools import zip_longest
+from typing import Final
+
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.blocks import READ_ALONE
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.rng import Chance, ranks_to_read
+from kvstore.data.engine.scan_options import check_cursor, scan_names
+from kvstore.data.engine.value_types import SET
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import (
+    canonical_int,
+    parse_draw,
+    parse_limit,
+    parse_numkeys,
+    parse_pop_count,
+    syntax_error,
+)
+from kvstore.protocol.replies import Argv, Reply, SetReply
+
+commands: Final = Commands("set", level=6)
+
+# Up to this size Redis keeps integers in their order, and answers them so.
+_ORDERED_MAX: Final = 512
+
+
+def _members(keys: Keyspace, key: bytes) -> BlockMap:
+    """The members that a key holds; none if there is no such key. Raises WrongTypeError."""
+    return keys.open(key, SET, _opened)
+
+
+def _opened(keys: Keyspace, parts: Sequence[bytes]) -> BlockMap:
+    return BlockMap(keys.blocks, parts[0])
+
+
+def _save(keys: Keyspace, key: bytes, members: BlockMap, event: str) -> None:
+    keys.update(key, SET, (members.part,), event)
+
+
+def _as_reply(names: list[bytes]) -> Reply:
+    if len(names) <= _ORDERED_MAX:
+        numbers = []
+        for name in names:
+            number = canonical_int(name)
+            if number is None:
+                return SetReply(names)
+            numbers.append(number)
+        names = [b"%d" % number for number in sorted(numbers)]
+    return SetReply(names)
+
+
+# ---- One set -------------------------------------------------------------------------------------
+
+
+@commands.read("SCARD key", "1.0.0 fast: RO")
+def scard(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the number of members."""
+    return len(_members(keys, key))
+
+
+@commands.read("SMEMBERS key", "1.0.0 brief")
+def smembers(keys: Keyspace, key: bytes) -> Reply:
+    """Returns all members of a set."""
+    groups = _members(keys, key).word_groups()
+    return keys.blocks.reply(_as_reply(words[::2]) for words in groups)
+
+
+@commands.read("SISMEMBER key member", "1.0.0 fast: RO")
+def sismember(keys: Keyspace, key: bytes, member: bytes) -> Reply:
+    """Returns 1 if a set has this member, else 0."""
+    return int(member in _members(keys, key))
+
+
+@commands.read("SMISMEMBER key member [member ...]", "6.2.0 fast")
+def smismember(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Like SISMEMBER, for several members."""
+    members = _members(keys, key)
+    return [int(name in members) for name in names]
+
+
+@commands.read("SSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0", check=check_cursor)
+def sscan(keys: Keyspace, argv: Argv) -> Reply:
+    """Returns the next cursor, and some members.
+
+    Each member that is there from the first call of a scan to the last is in one of the replies.
+    """
+    cursor, pairs = scan_names(_members(keys, argv[1]), argv)
+    return [cursor, [name for name, _ in pairs]]
+
+
+def parse_srandmember(argv: Argv) -> int | None:
+    """How many members to draw; None: one, and no list. Raises BadRequestError."""
+    if len(argv) > 3:
+        raise syntax_error()
+    return parse_draw(argv, b"")[0]
+
+
+@commands.read("SRANDMEMBER key [count]", "1.0.0", parse_srandmember)
+def srandmember(keys: Keyspace, key: bytes, count: int | None) -> Reply:
+    """Returns one random member, or several. With a negative count, members can repeat."""
+    members = _members(keys, key)
+    ranks = ranks_to_read(keys, len(members), count)
+    names = [name for name, _ in members.draw(ranks)]
+    return names if count is not None else names[0] if names else None
+
+
+@commands.write("SADD key member [member ...]", "1.0.0 fast: RW insert")
+def sadd(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Adds members to a set. Returns how many are new."""
+    members = _members(keys, key)
+    if len(names) == 1:  # as most often: one member
+        count = int(members.put(names[0]))
+    else:
+        count = members.put_all(dict.fromkeys(names, b"").items())
+    if count:
+        _save(keys, key, members, "sadd")
+    return count
+
+
+@commands.write("SREM key member [member ...]", "1.0.0 fast frees: RW delete")
+def srem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Removes members. Returns how many existed."""
+    members = _members(keys, key)
+    count = members.remove_all(names)
+    if count:
+        _save(keys, key, members, "srem")
+    return count
+
+
+@commands.write("SMOVE source destination member", "1.0.0 fast frees: RW access delete, RW insert")
+def smove(keys: Keyspace, source: bytes, destination: bytes, member: bytes) -> Reply:
+    """Moves a member to another set. Returns 1, or 0 if it does not exist."""
+    members = _members(keys, source)
+    if not len(members):
+        return 0
+    others = _members(keys, destination)
+    if source == destination or member not in members:
+        return int(member in members)
+    members.remove(member)
+    _save(keys, source, members, "srem")
+    if others.put(member):
+        _save(keys, destination, others, "sadd")
+    return 1
+
+
+@commands.write("SPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop_count)
+def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
+    """Removes one random member, or several, and returns them."""
+    members = _members(keys, key)
+    names = []
+    if len(members) and count != 0:
+        chance = Chance.of_write(keys.moment, key, len(members))
+        names = [name for name, _ in members.take(chance.ranks(len(members), count or 1))]
+        _save(keys, key, members, "spop")
+    return SetReply(names) if count is not None else names[0] if names else None
+
+
+# ---- Several sets --------------------------------------------------------------------------------
+
+
+def _all_members(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
+    """The members of each key. Those after the first come once: SDIFF needs no more."""
+    keys.report_expired(names)
+    return [_members(keys, name) for name in (names[0], *dict.fromkeys(names[1:]))]
+
+
+def _held(names: Collection[bytes], members: BlockMap) -> list[bytes]:
+    """Those of the names that a set has."""
+    if len(members) < READ_ALONE * len(names):
+        held: Collection[bytes] = {*members.names()}
+    else:
+        held = members.get_all(names)
+    return [name for name in names if name in held]
+
+
+def _inter(sets: Sequence[BlockMap]) -> list[bytes]:
+    smallest, *others = sorted(sets, key=len)
+    names = smallest.names()
+    for members in others:
+        names = _held(names, members)
+    return names
+
+
+def count_common(sets: Sequence[BlockMap], limit: int | None) -> int:
+    """The size of the intersection, or ``limit`` if that is less: then the work ends there."""
+    if limit is None:
+        return len(_inter(sets))
+    smallest, *others = sorted(sets, key=len)
+    count = 0
+    for names in smallest.name_batches():
+        count += len(reduce(_held, others, names))
+        if count >= limit:
+            return limit
+    return count
+
+
+def _union(sets: Sequence[BlockMap]) -> list[bytes]:
+    return [*dict.fromkeys(name for members in sets for name in members.names())]
+
+
+def _diff(sets: Sequence[BlockMap]) -> list[bytes]:
+    names = dict.fromkeys(sets[0].names())
+    for members in sets[1:]:
+        gone = members.names() if len(members) < len(names) else _held(names, members)
+        for name in gone:
+            names.pop(name, None)
+    return [*names]
+
+
+def _store(keys: Keyspace, key: bytes, event: str, names: list[bytes]) -> Reply:
+    """Set a key to these members."""
+    members = BlockMap(keys.blocks)
+    members.fill(dict.fromkeys(names, b"").items())
+    keys.replace(key, SET, (members.part,), event)
+    return len(names)
+
+
+@commands.read("SINTER key [key ...]", "1.0.0")
+def sinter(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the members that all of these sets have."""
+    return _as_reply(_inter(_all_members(keys, names)))
+
+
+@commands.write("SINTERSTORE destination key [key ...]", "1.0.0: RW update, RO access")
+def sinterstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
+    """Stores the result of SINTER in a key. Returns its size."""
+    return _store(keys, destination, "sinterstore", _inter(_all_members(keys, names)))
+
+
+@commands.read("SUNION key [key ...]", "1.0.0")
+def sunion(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the members that any of these sets has."""
+    return _as_reply(_union(_all_members(keys, names)))
+
+
+@commands.write("SUNIONSTORE destination key [key ...]", "1.0.0: OW update, RO access")
+def sunionstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
+    """Stores the result of SUNION in a key. Returns its size."""
+    return _store(keys, destination, "sunionstore", _union(_all_members(keys, names)))
+
+
+@commands.read("SDIFF key [key ...]", "1.0.0")
+def sdiff(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the members of the first set that no other set has."""
+    return _as_reply(_diff(_all_members(keys, names)))
+
+
+@commands.write("SDIFFSTORE destination key [key ...]", "1.0.0: OW update, RO access")
+def sdiffstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
+    """Stores the result of SDIFF in a key. Returns its size."""
+    return _store(keys, destination, "sdiffstore", _diff(_all_members(keys, names)))
+
+
+def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:
+    """The keys of SINTERCARD, and up to where it counts; None: to the end. Raises BadRequestError."""
+    count = parse_numkeys(argv[1])
+    names, options = argv[2 : 2 + count], argv[2 + count :]
+    if len(names) < count:
+        raise BadRequestError("Number of keys can't be greater than number of args")
+    limit = 0
+    for word, value in zip_longest(options[::2], options[1::2]):
+        if word.upper() != b"LIMIT" or value is None:
+            raise syntax_error()
+        limit = parse_limit(value, "LIMIT")
+    return names, limit or None
+
+
+@commands.read("SINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_sintercard)
+def sintercard(keys: Keyspace, asked: tuple[Argv, int | None]) -> Reply:
+    """Returns how many members all of these sets have in common."""
+    names, limit = asked
+    return count_common(_all_members(keys, names), limit)

@@ -1,0 +1,568 @@
+"""The commands on strings. See ``kvstore/data/engine/command_declaration.py`` for how they are declared.
+
+Replies and errors are those of Redis 7.
+"""
+
+from __future__ import annotations
+
+import decimal
+from collections.abc import Set
+from typing import Final, NamedTuple
+
+from kvstore.data.basic_types.conditions import CONDITIONS, NEW_CONDITIONS, Condition, digest_of
+from kvstore.data.engine.block_strings import (
+    VALUE_BYTES_MAX,
+    as_reply,
+    edit_string,
+    find_string,
+    require_length,
+    save_string,
+)
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import LONG_STRING, type_of
+from kvstore.errors import BadRequestError, MismatchError, TooLargeError
+from kvstore.protocol.arguments import (
+    DECIMAL_DIGITS_MAX,
+    EXPIRY_OPTIONS,
+    INT64_MAX,
+    INT64_MIN,
+    Expiry,
+    canonical_int,
+    infinite_result,
+    is_infinite,
+    options_of,
+    parse_decimal,
+    parse_int,
+    parse_positive_expiry,
+    syntax_error,
+    wrong_arity,
+)
+from kvstore.protocol.replies import OK, Argv, Reply, reply_size_bytes
+from kvstore.version import CONDITIONS_LEVEL
+
+commands: Final = Commands("string")
+
+# ---- Reading -----------------------------------------------------------------------------------
+
+
+@commands.read("GET key", "1.0.0 fast")
+def get(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the value of a key, or null."""
+    value = keys.get(key)
+    if value is None:
+        keys.moment.misses += 1
+        return None
+    keys.moment.hits += 1
+    return value if type(value) is bytes else as_reply(keys, value)
+
+
+@commands.read("MGET key [key ...]", "1.0.0 fast")
+def mget(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the values of several keys."""
+    keys.report_expired(names)
+    # In a logged transaction a look-up deletes an expired key, so every version must make all of them.
+    found: list[Reply] = [*map(keys.get, names)]
+    values: list[Reply] = []
+    size_bytes = 0  # the reply has a copy for each time that a key is named
+    for value in found:
+        reply = value
+        if type(value) is bytes:
+            size_bytes += len(value)
+        elif isinstance(value, str):  # one key of another type fails no MGET
+            reply = as_reply(keys, value) if type_of(value) is LONG_STRING else None
+            size_bytes += reply_size_bytes(reply)
+        if size_bytes > VALUE_BYTES_MAX:
+            raise TooLargeError(f"the values of one MGET may have {VALUE_BYTES_MAX} bytes at most")
+        values.append(reply)
+    misses = values.count(None)
+    keys.moment.misses += misses
+    keys.moment.hits += len(values) - misses
+    return values
+
+
+@commands.read("STRLEN key", "2.2.0 fast: RO")
+def strlen(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the length of a value in bytes."""
+    return len(find_string(keys, key) or b"")
+
+
+# So many bytes take as long to hash, or to copy, as one element of a collection takes to read.
+_DIGESTED_BYTES: Final = 16
+_COPIED_BYTES: Final = 512
+
+
+# Unlike other reads it has a level: transactions put their reads into the log.
+@commands.read("DIGEST key", "8.4.0 fast: RO access", level=CONDITIONS_LEVEL)
+def digest(keys: Keyspace, key: bytes) -> Reply:
+    """Returns a hash of a value, for the conditions IFDEQ and IFDNE; or null."""
+    value = find_string(keys, key)
+    if value is None:
+        return None
+    keys.blocks.require_few(len(value) // _DIGESTED_BYTES)
+    return digest_of(value[:])
+
+
+@commands.read("GETRANGE key start end", "2.4.0")
+@commands.read("SUBSTR key start end", "1.0.0")
+def getrange(keys: Keyspace, key: bytes, start: bytes, end: bytes) -> Reply:
+    """Returns the bytes of a value from start to end. -1 is the last byte.
+
+    SUBSTR: The same as GETRANGE.
+    """
+    left, right = parse_int(start), parse_int(end)
+    value = find_string(keys, key) or b""
+    if left < 0 and right < left:
+        return b""
+    first, last = (
+        position + len(value) if position < 0 else position for position in (left, right)
+    )
+    span = range(len(value))[max(first, 0) : max(last, 0) + 1]
+    keys.blocks.require_few(len(span) // _COPIED_BYTES)
+    return value[span.start : span.stop]
+
+
+# ---- Setting -----------------------------------------------------------------------------------
+
+
+class SetOptions(NamedTuple):
+    """The options of SET."""
+
+    if_missing: bool = False  # NX
+    if_exists: bool = False  # XX
+    condition: Condition | None = None
+    get: bool = False
+    keep_ttl: bool = False
+    expiry: Expiry | None = None
+
+
+_PLAIN_SET = SetOptions()
+
+
+def parse_set(argv: Argv) -> SetOptions:
+    """The options of SET. Raises BadRequestError."""
+    if len(argv) == 3:
+        return _PLAIN_SET
+    if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # as most others
+        return SetOptions(expiry=parse_positive_expiry(argv[4], argv[3], b"SET"))
+    flags, values = split_options(argv[3:], _SET_FLAGS, _SET_VALUED)
+    return _set_options(flags, values, b"SET")
+
+
+_SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
+_SET_VALUED: Final = EXPIRY_OPTIONS | CONDITIONS
+
+
+def _is_blind(argv: Argv) -> bool:
+    options = parse_set(argv)
+    return not (options.if_missing or options.if_exists or options.get or options.condition)
+
+
+def set_reads(argv: Argv) -> bool:
+    """Whether a SET needs read permission. As in Redis and Valkey, a condition does not."""
+    return b"GET" in _option_names(argv)
+
+
+def _option_names(argv: Argv) -> set[bytes]:
+    return {option for option, _ in options_of(argv[3:], dict.fromkeys(_SET_VALUED, 1))}
+
+
+def _level_of_set(argv: Argv) -> int:
+    return CONDITIONS_LEVEL if _option_names(argv) & NEW_CONDITIONS else 1
+
+
+def split_options(
+    words: Argv, flags: Set[bytes], valued: Set[bytes]
+) -> tuple[set[bytes], dict[bytes, bytes]]:
+    """The flags among these words, and the options that take a value. Raises BadRequestError."""
+    found: set[bytes] = set()
+    values: dict[bytes, bytes] = {}
+    rest = iter(words)
+    for word in rest:
+        option = word.upper()
+        value = next(rest, None) if option in valued else None
+        if value is not None:
+            values[option] = value
+        elif option in flags:
+            found.add(option)
+        else:
+            raise syntax_error()
+    return found, values
+
+
+def _set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) -> SetOptions:
+    comparisons = [Condition(name, values.pop(name)) for name in values.keys() & CONDITIONS]
+    conditions = (b"NX" in flags) + (b"XX" in flags) + len(comparisons)
+    # The rest of ``values`` says when the key expires.
+    if conditions > 1 or len(values) + (b"KEEPTTL" in flags) > 1:
+        raise syntax_error()
+    expiry = None
+    for option, amount in values.items():
+        expiry = parse_positive_expiry(amount, option, command)
+    return SetOptions(
+        if_missing=b"NX" in flags,
+        if_exists=b"XX" in flags,
+        condition=comparisons[0] if comparisons else None,
+        get=b"GET" in flags,
+        keep_ttl=b"KEEPTTL" in flags,
+        expiry=expiry,
+    )
+
+
+@commands.write(
+    "SET key value [NX|XX|IFEQ old|IFNE old|IFDEQ digest|IFDNE digest] [GET] "
+    "[EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
+    "1.0.0 plain",
+    parse_set,
+    is_blind=_is_blind,
+    level_of=_level_of_set,
+    line_help=("SET key value...", "Sets a key to the rest of the line. Removes its expiry."),
+    line_rest=2,
+)
+def set_(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> Reply:
+    """Sets a key if the condition holds. Removes the key's expiry unless KEEPTTL is given."""
+    if options is _PLAIN_SET:
+        keys.put(key, value)  # an old value does not matter, expired or not
+        return OK
+    old_value = keys.get(key)
+    if options.get:
+        keys.note_look_up(key)
+    if (
+        (options.if_missing and old_value is not None)
+        or (options.if_exists and old_value is None)
+        or (options.condition is not None and not options.condition.holds(keys, old_value))
+    ):
+        return as_reply(keys, old_value) if options.get else None
+    reply = as_reply(keys, old_value) if options.get else OK
+    _put(keys, key, value, options)
+    return reply
+
+
+def _put(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> None:
+    """Set a key that ``get`` has looked for."""
+    if options.expiry is not None:
+        keys.put(key, value, keys.deadline_after(options.expiry))
+        keys.tell("expire", key)
+    else:
+        keys.put(key, value, keys.deadline(key) if options.keep_ttl else None)
+
+
+def parse_setex(argv: Argv) -> Expiry:
+    """The time to live of SETEX or PSETEX; raises BadRequestError."""
+    name = argv[0].upper()
+    return parse_positive_expiry(argv[2], name, name)
+
+
+@commands.write("SETEX key seconds value", "2.0.0 blind: OW update", parse_setex)
+@commands.write("PSETEX key milliseconds value", "2.6.0 blind: OW update", parse_setex)
+def setex(keys: Keyspace, key: bytes, value: bytes, expiry: Expiry) -> Reply:
+    """Sets a key with an expiry in seconds.
+
+    PSETEX: Sets a key with an expiry in milliseconds.
+    """
+    keys.put(key, value, keys.deadline_after(expiry))
+    keys.tell("expire", key)
+    return OK
+
+
+@commands.write("SETNX key value", "1.0.0 fast: OW insert")
+def setnx(keys: Keyspace, key: bytes, value: bytes) -> Reply:
+    """Sets a key if it does not exist. Returns 1 or 0."""
+    if keys.get(key) is not None:
+        return 0
+    keys.put(key, value)
+    return 1
+
+
+def parse_cas(argv: Argv) -> int:
+    """The version that CAS expects; 0 stands for "no such key". Raises BadRequestError."""
+    version = parse_int(argv[2])
+    if version < 0:
+        raise BadRequestError("expected version is negative")
+    return version
+
+
+@commands.write(
+    "CAS key expected-version value",
+    "kv-0.1 fast",
+    parse_cas,
+    line_help=(
+        "CAS key expected-version value...",
+        "Sets a key to the rest of the line if it still has the expected version (0: the key "
+        "does not exist). Returns the new version.",
+    ),
+    line_rest=3,
+)
+def cas(keys: Keyspace, key: bytes, value: bytes, expected: int) -> Reply:
+    """Sets a key if it still has the expected version (0: the key does not exist). Returns the new
+    version.
+
+    Drops the key's expiry, as SET does.
+    """
+    version = 0 if keys.get(key) is None else keys.version(key)
+    if version != expected:
+        present = f"at version {version}" if version else "missing"
+        raise MismatchError(f"the key is {present}, not at version {expected}", version)
+    keys.put(key, value)
+    return keys.version(key)
+
+
+def pairs_of(argv: Argv) -> Argv:
+    """Keys and values in turns. Raises BadRequestError for a key without a value."""
+    if len(argv) % 2 == 0:
+        raise wrong_arity(argv[0].decode())
+    return argv[1:]
+
+
+@commands.write("MSET key value [key value ...]", "1.0.1 blind: OW update", pairs_of)
+def mset(keys: Keyspace, words: Argv) -> Reply:
+    """Sets several keys at once."""
+    for key, value in zip(words[::2], words[1::2], strict=True):
+        keys.put(key, value)
+    return OK
+
+
+@commands.write("MSETNX key value [key value ...]", "1.0.1: OW insert", pairs_of, level=4)
+def msetnx(keys: Keyspace, words: Argv) -> Reply:
+    """Sets several keys if none of them exists. Returns 1 or 0."""
+    if any(keys.get(key) is not None for key in words[::2]):
+        return 0
+    mset(keys, words)
+    return 1
+
+
+class MsetexOptions(NamedTuple):
+    """The arguments of MSETEX."""
+
+    words: Argv  # keys and values in turns
+    options: SetOptions
+
+    @property
+    def expiry(self) -> Expiry | None:
+        return self.options.expiry
+
+
+def parse_msetex(argv: Argv) -> MsetexOptions:
+    """Raises BadRequestError."""
+    count = canonical_int(argv[1])
+    if count is None or count < 1:
+        raise BadRequestError("invalid numkeys value")
+    end = 2 + 2 * count
+    if end > len(argv):
+        raise BadRequestError("wrong number of key-value pairs")
+    flags, values = split_options(argv[end:], _SET_FLAGS - {b"GET"}, EXPIRY_OPTIONS)
+    return MsetexOptions(argv[2:end], _set_options(flags, values, b"MSETEX"))
+
+
+@commands.write(
+    "MSETEX numkeys key value [key value ...] [NX|XX] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
+    "8.4.0: OW update",
+    parse_msetex,
+    level=6,
+)
+def msetex(keys: Keyspace, asked: MsetexOptions) -> Reply:
+    """Sets several keys with one expiry, if none (NX) or all (XX) of them exist. Returns 1 or 0."""
+    words, options = asked
+    are_there = {keys.get(key) is not None for key in words[::2]}
+    if are_there & ({True} if options.if_missing else {False} if options.if_exists else set()):
+        return 0
+    for key, value in zip(words[::2], words[1::2], strict=True):
+        _put(keys, key, value, options)
+    return 1
+
+
+# ---- Replacing ---------------------------------------------------------------------------------
+
+
+@commands.write("GETSET key value", "1.0.0 fast")
+def getset(keys: Keyspace, key: bytes, value: bytes) -> Reply:
+    """Sets a key. Returns its old value."""
+    old_value = as_reply(keys, keys.get(key))
+    keys.put(key, value)
+    return old_value
+
+
+@commands.write("GETDEL key", "6.2.0 fast frees: RW access delete")
+def getdel(keys: Keyspace, key: bytes) -> Reply:
+    """Deletes a key. Returns its value."""
+    old_value = as_reply(keys, keys.get(key))
+    if old_value is not None:
+        keys.delete(key)
+    return old_value
+
+
+def parse_delex(argv: Argv) -> Condition | None:
+    """The condition of DELEX, if it has one. Raises BadRequestError."""
+    if len(argv) == 2:
+        return None
+    if len(argv) != 4:
+        raise wrong_arity("delex")
+    if argv[2].upper() not in CONDITIONS:
+        raise BadRequestError("Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
+    return Condition(argv[2].upper(), argv[3])
+
+
+def _level_of_delex(argv: Argv) -> int:
+    return CONDITIONS_LEVEL if len(argv) > 2 and argv[2].upper() in NEW_CONDITIONS else 1
+
+
+@commands.write(
+    "DELEX key [IFEQ value|IFNE value|IFDEQ digest|IFDNE digest]",
+    "8.4.0 fast frees: RW delete",
+    parse_delex,
+    level_of=_level_of_delex,
+)
+def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
+    """Deletes a key if the condition holds. Returns 1 or 0."""
+    value = keys.get(key)
+    if value is None:
+        return 0
+    is_string = isinstance(value, bytes) or type_of(value) is LONG_STRING
+    # IFEQ answers WRONGTYPE instead, as it has since it was released.
+    if condition and condition.name in NEW_CONDITIONS and not is_string:
+        raise BadRequestError("Key should be of string type if conditions are specified")
+    if condition and not condition.holds(keys, value):
+        return 0
+    keys.delete(key)
+    return 1
+
+
+@commands.write("DELIFEQ key value", "9.0.0 fast frees: RM delete", level=CONDITIONS_LEVEL)
+def delifeq(keys: Keyspace, key: bytes, value: bytes) -> Reply:
+    """The same as DELEX key IFEQ value, in Valkey's spelling."""
+    return delex(keys, key, Condition(b"IFEQ", value))
+
+
+def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:
+    """The option of GETEX and its time, if it has one; raises BadRequestError.
+
+    The time is read only if the key exists, as in Redis.
+    """
+    options = [word.upper() for word in argv[2:]]
+    if not options:
+        return None
+    if set(options) == {b"PERSIST"}:
+        return b"PERSIST", b""
+    if len(options) != 2 or options[0] not in {b"EX", b"PX", b"EXAT", b"PXAT"}:
+        raise syntax_error()
+    return options[0], argv[3]
+
+
+@commands.write(
+    "GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]",
+    "6.2.0 fast frees plain",
+    parse_getex,
+    names_unix_time=lambda argv: len(argv) == 4 and argv[2].upper().endswith(b"AT"),
+    level=4,
+)
+def getex(keys: Keyspace, key: bytes, option: tuple[bytes, bytes] | None) -> Reply:
+    """Returns the value of a key, and sets or removes its expiry."""
+    value = keys.get(key)
+    if value is None or option is None:
+        return as_reply(keys, value)
+    reply = as_reply(keys, value)
+    word, amount = option
+    if word != b"PERSIST":
+        expiry = parse_positive_expiry(amount, word, b"GETEX")
+        keys.put(key, value, keys.deadline_after(expiry), "expire")
+    elif keys.deadline(key) is not None:
+        keys.put(key, value, event="persist")
+    return reply
+
+
+@commands.write("APPEND key value", "2.0.0 fast: RW insert")
+def append(keys: Keyspace, key: bytes, value: bytes) -> Reply:
+    """Appends to a value. Returns its new length."""
+    string = edit_string(keys, key)
+    require_length(len(string) + len(value))
+    string.extend(value)
+    save_string(keys, key, string, "append")
+    return len(string)
+
+
+def parse_setrange(argv: Argv) -> int:
+    """Where SETRANGE begins to write; raises BadRequestError."""
+    offset = parse_int(argv[2])
+    if offset < 0:
+        raise BadRequestError("offset is out of range")
+    return offset
+
+
+@commands.write("SETRANGE key offset value", "2.2.0: RW update", parse_setrange, level=4)
+def setrange(keys: Keyspace, key: bytes, value: bytes, offset: int) -> Reply:
+    """Overwrites a part of a value. Returns its new length.
+
+    Bytes between the old end and the offset become zeros.
+    """
+    string = edit_string(keys, key)
+    if not value:
+        return len(string)
+    end = offset + len(value)
+    require_length(end)
+    string.extend(bytes(max(0, offset - len(string))))
+    string[offset:end] = value
+    save_string(keys, key, string, "setrange")
+    return len(string)
+
+
+def parse_increment(argv: Argv) -> int:
+    """The number that INCR, DECR, INCRBY or DECRBY adds; raises BadRequestError."""
+    amount = parse_int(argv[2]) if len(argv) > 2 else 1
+    if argv[0][0] not in b"Dd":
+        return amount
+    if amount == INT64_MIN:
+        raise BadRequestError("decrement would overflow")
+    return -amount
+
+
+@commands.write("INCR key", "1.0.0 fast plain", parse_increment)
+@commands.write("DECR key", "1.0.0 fast plain", parse_increment)
+@commands.write("INCRBY key increment", "1.0.0 fast numbers", parse_increment)
+@commands.write("DECRBY key decrement", "1.0.0 fast numbers", parse_increment)
+def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
+    """Adds 1 to an integer. Returns the result.
+
+    DECR: Subtracts 1 from an integer. Returns the result.
+    INCRBY: Adds to an integer. Returns the result.
+    DECRBY: Subtracts from an integer. Returns the result.
+    """
+    old_value = find_string(keys, key)
+    number = amount
+    if old_value is not None:  # a string in blocks is too long for a number
+        number += parse_int(old_value if type(old_value) is bytes else b"")
+    if not INT64_MIN <= number <= INT64_MAX:
+        raise BadRequestError("increment or decrement would overflow")
+    keys.put(key, b"%d" % number, keys.deadline(key), "incrby")
+    return number
+
+
+# Enough for the longest sum. Python's ``decimal`` gives the same digits on every machine, which no
+# float does; and 0.1 + 0.2 is 0.3.
+EXACTLY: Final = decimal.Context(prec=2 * DECIMAL_DIGITS_MAX)
+_LAST_DIGIT: Final = decimal.Decimal("1e-17")  # that is kept, as in Redis
+
+
+def add_decimals(number: decimal.Decimal, amount: decimal.Decimal) -> bytes:
+    """The sum as Redis writes a long double. Raises BadRequestError if it is too large."""
+    total = EXACTLY.add(number, amount)
+    if total.is_infinite() or total.adjusted() >= DECIMAL_DIGITS_MAX:
+        raise infinite_result()
+    text = f"{EXACTLY.quantize(total, _LAST_DIGIT):f}".rstrip("0").rstrip(".")
+    return b"0" if text == "-0" else text.encode()
+
+
+def parse_float_increment(argv: Argv) -> decimal.Decimal:
+    """The number that INCRBYFLOAT adds; raises BadRequestError."""
+    return decimal.Decimal("inf") if is_infinite(argv[2]) else parse_decimal(argv[2])
+
+
+@commands.write("INCRBYFLOAT key increment", "2.6.0 fast", parse_float_increment, level=4)
+def increment_by_float(keys: Keyspace, key: bytes, amount: decimal.Decimal) -> Reply:
+    """Adds to a number that can have a fraction. Returns the result."""
+    old_value = find_string(keys, key)
+    if old_value is None:
+        old_value = b"0"
+    number = parse_decimal(old_value if type(old_value) is bytes else b"")
+    value = add_decimals(number, amount)
+    keys.put(key, value, keys.deadline(key), "incrbyfloat")
+    return value

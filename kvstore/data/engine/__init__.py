@@ -1,0 +1,1 @@
+"""The storage engine: keyspace, databases, expiry, and large values in blocks."""

@@ -1,0 +1,109 @@
+"""Strings, whole or in blocks, as commands see them.
+
+A command that needs a part of a long string reads the blocks of that part alone, and writes no others.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.data.engine.block_layout import PIECE_BYTES
+from kvstore.data.engine.blocks import Blocks, length_of, piece_key, with_length
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import LONG_STRING, Value
+from kvstore.errors import BadRequestError
+from kvstore.protocol.replies import Pieces, Reply
+
+# Redis' own limit for a string (proto-max-bulk-len).
+VALUE_BYTES_MAX: Final = 512 * 1024 * 1024
+
+
+class LongString:
+    """A string in blocks, which can be sliced like bytes. What is written stays here until ``save``."""
+
+    def __init__(self, blocks: Blocks, pointer: bytes) -> None:
+        self._blocks = blocks
+        self._pointer = pointer
+        self._size = length_of(pointer)
+        self._changed: dict[int, bytes] = {}
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, part: slice) -> bytes:
+        start, end, _ = part.indices(self._size)
+        first = start // PIECE_BYTES
+        data = b"".join(map(self._piece, range(first, -(-end // PIECE_BYTES))))
+        return data[start - first * PIECE_BYTES : max(end - first * PIECE_BYTES, 0)]
+
+    def __setitem__(self, part: slice, data: bytes) -> None:
+        """Write as many bytes as the part has, or beyond the end."""
+        start, at = part.start, 0
+        while at < len(data):
+            number, offset = divmod(start + at, PIECE_BYTES)
+            old, new = self._piece(number), data[at : at + PIECE_BYTES - offset]
+            self._changed[number] = old[:offset] + new + old[offset + len(new) :]
+            at += len(new)
+        self._size = max(self._size, start + at)
+
+    def extend(self, data: bytes) -> None:
+        """Add to its end."""
+        self[self._size :] = data
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether there is something to save."""
+        return any(block != self._saved(number) for number, block in self._changed.items())
+
+    def save(self) -> bytes:
+        """Write the pieces that have changed. Returns the pointer that the value has to get."""
+        pointer = with_length(self._pointer, self._size)
+        for number, piece in self._changed.items():
+            self._blocks.put(piece_key(pointer, number), piece)
+        return pointer
+
+    def _piece(self, number: int) -> bytes:
+        changed = self._changed.get(number)
+        return self._saved(number) if changed is None else changed
+
+    def _saved(self, number: int) -> bytes:
+        return self._blocks.get(piece_key(self._pointer, number)) or b""
+
+
+def find_string(keys: Keyspace, key: bytes) -> bytes | LongString | None:
+    """The string that a key holds, to read parts of it. Raises WrongTypeError."""
+    value = keys.get(key)
+    if not isinstance(value, str):
+        return value
+    return LongString(keys.blocks, *keys.parts(key, LONG_STRING))
+
+
+def as_reply(keys: Keyspace, value: Value | None) -> Reply:
+    """The string that a key holds, for the client. Raises WrongTypeError.
+
+    Nothing is copied, and no later change shows.
+    """
+    return Pieces(keys.pieces(value)) if isinstance(value, str) else value
+
+
+# ---- Strings that change in part ---------------------------------------------------------------
+
+
+def edit_string(keys: Keyspace, key: bytes) -> bytearray | LongString:
+    """The string that a key holds, or an empty one, to write to it. ``save_string`` keeps it."""
+    value = find_string(keys, key)
+    return value if isinstance(value, LongString) else bytearray(value or b"")
+
+
+def save_string(keys: Keyspace, key: bytes, value: bytearray | LongString, event: str) -> None:
+    """Set a key to a string that was edited. It expires when it did."""
+    if isinstance(value, LongString):
+        keys.update(key, LONG_STRING, (value.save(),), event)
+    else:
+        keys.put(key, bytes(value), keys.deadline(key), event)
+
+
+def require_length(length_bytes: int) -> None:
+    """Raises BadRequestError if no value may be this long."""
+    if length_bytes > VALUE_BYTES_MAX:
+        raise BadRequestError("string exceeds maximum allowed size (proto-max-bulk-len)")

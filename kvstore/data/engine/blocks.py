@@ -1,0 +1,552 @@
+"""Values in blocks, so that a change costs what it changes.
+
+A *block* holds neighbouring elements of a collection, or a piece of a long string. All blocks of a
+store are rows of one table. A value has a *pointer* to its own: an id that never comes back. Here the
+blocks of each value are a dict of their own: so a value goes at once, however many blocks it has.
+
+Rule 1: blocks are never changed in place. A save that is under way, and a client that is being
+answered, keep those that were replaced.
+Rule 2: which elements share a block has to follow from the log, as all else in the state. So it may
+depend on nothing but the blocks as they are saved. The block of a collection begins with its
+*boundary*: it says from which name on elements belong there.
+
+Read on in ``kvstore/data/engine/block_map.py`` and ``kvstore/data/engine/block_list.py``, which say what stands in a
+block. The caller holds the store lock.
+"""
+
+from __future__ import annotations
+
+import heapq
+import struct
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import accumulate, chain, islice, starmap
+from math import inf
+from operator import itemgetter
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+from kvstore.data.engine.block_layout import PIECE_BYTES
+from kvstore.data.engine.dirty_rows import Changes, KeyRow, Table, TableFlush
+from kvstore.protocol.replies import Parts, Reply
+
+_T = TypeVar("_T")
+
+# The memory that a block takes beside its bytes. Calibrated against the resident memory.
+BLOCK_OVERHEAD_BYTES: Final = 220
+
+# What a pointer begins with. The elements of a collection that is kept whole begin with ELEMENT.
+_COLLECTION: Final = b"\0"
+_STRING: Final = b"\1"
+ELEMENT: Final = b"\xff"
+
+_COLLECTION_POINTER: Final = struct.Struct(">cQ")  # its id
+_STRING_POINTER: Final = struct.Struct(">cQQ")  # its id, and its length
+# Keys of blocks: the id in the pointer, and the number of the block. They differ in length.
+_BLOCK_KEY: Final = struct.Struct(">QQ")
+_PIECE_KEY: Final = struct.Struct(">QI")
+_ID_BYTES: Final = 8
+_LAST_ID: Final = b""  # the row that counts ids
+_VERSION: Final = 1  # of all rows: a block needs none
+NO_LIMIT: Final = inf  # however much is taken from it
+_GROUP: Final = 128  # blocks whose elements are counted together
+# From so many on, new lists are made sooner than they come into the old ones.
+_MANY_BLOCKS: Final = 30
+_ONE_BY_ONE_MAX: Final = 200  # blocks that leave a list faster than a new list is made
+
+
+# Of a block: its boundary, its key, and how many elements it has.
+Place = tuple[bytes, bytes, int]
+
+
+class Rows:
+    """The blocks of one value."""
+
+    __slots__ = ("blocks", "hash", "id", "memory_bytes")
+
+    def __init__(self, number: int, blocks: dict[bytes, bytes] | None = None) -> None:
+        self.id = number
+        self.blocks = {} if blocks is None else blocks  # by their keys
+        # The sums of all blocks.
+        self.hash = sum(map(_hash, self.blocks.keys(), self.blocks.values()))
+        self.memory_bytes = len(self.blocks) * BLOCK_OVERHEAD_BYTES
+        self.memory_bytes += sum(map(len, self.blocks.values()))
+
+    def all_keys(self) -> Sequence[bytes]:
+        """Their keys, to be kept when the value is gone."""
+        return list(self.blocks)
+
+    def copy(self) -> Rows:
+        """What is here now, to be read."""
+        copy = Rows(self.id)
+        copy.blocks = self.blocks.copy()
+        return copy
+
+
+class Directory(Rows):
+    """Where the elements of one collection are. It is made from the blocks when a state is loaded."""
+
+    __slots__ = ("_groups", "by_age", "count", "counts", "firsts", "keys")
+
+    def __init__(
+        self,
+        number: int,
+        places: Sequence[Place] = (),
+        blocks: dict[bytes, bytes] | None = None,
+    ) -> None:
+        """``places`` are in order."""
+        super().__init__(number, blocks)
+        self.firsts = [first for first, _, _ in places]
+        self.keys = [key for _, key, _ in places]
+        self.counts = [count for _, _, count in places]
+        self.count = sum(self.counts)  # of all elements
+        self.by_age = sorted(self.keys)  # the oldest block first
+        self._groups: list[int] | None = None  # the elements of each _GROUP of blocks
+
+    def all_keys(self) -> Sequence[bytes]:
+        return self.keys
+
+    def copy(self) -> Directory:
+        copy = Directory(self.id)
+        copy.blocks = self.blocks.copy()
+        copy.firsts, copy.keys, copy.counts = self.firsts[:], self.keys[:], self.counts[:]
+        copy.count, copy.by_age = self.count, self.by_age[:]
+        return copy
+
+    def place(self, name: bytes) -> int:
+        """The block to which a name belongs. The first one has all that come before its boundary."""
+        return (bisect_right(self.firsts, name) or 1) - 1
+
+    def learn(self, key: bytes, place: Place | None) -> None:
+        """A block is there now, or no longer, whatever was known of it."""
+        if place is not None:
+            at = self.place(place[0])
+            if self.keys[at : at + 1] == [key] and self.firsts[at] == place[0]:
+                self.recount(at, place[2])
+                return
+        at = bisect_left(self.by_age, key)
+        if self.by_age[at : at + 1] == [key]:
+            at = self.keys.index(key)
+            self.delete(at, at + 1)
+        if place is not None:
+            at = bisect_left(self.firsts, place[0])
+            self.insert(at, place)
+
+    def insert(self, at: int, place: Place) -> None:
+        """A new block stands there."""
+        first, key, count = place
+        self.firsts.insert(at, first)
+        self.keys.insert(at, key)
+        self.counts.insert(at, count)
+        self.count += count
+        insort(self.by_age, key)
+        self._groups = None
+
+    def insert_all(self, places: Sequence[tuple[int, Place]]) -> None:
+        """New blocks, in order, each with the place that it has before any of them is there."""
+        if len(places) < _MANY_BLOCKS:
+            for at, place in reversed(places):
+                self.insert(at, place)
+            return
+        firsts, keys, counts, start = self.firsts, self.keys, self.counts, 0
+        self.firsts, self.keys, self.counts = [], [], []
+        for at, (first, key, count) in places:
+            if start < at:
+                self.firsts += firsts[start:at]
+                self.keys += keys[start:at]
+                self.counts += counts[start:at]
+                start = at
+            self.firsts.append(first)
+            self.keys.append(key)
+            self.counts.append(count)
+            self.count += count
+        self.firsts += firsts[start:]
+        self.keys += keys[start:]
+        self.counts += counts[start:]
+        self.by_age += [key for _, (_, key, _) in places]  # none is as new as these
+        self._groups = None
+
+    def delete(self, start: int, stop: int) -> None:
+        """These blocks are gone."""
+        if stop - start < _ONE_BY_ONE_MAX:
+            for key in self.keys[start:stop]:
+                del self.by_age[bisect_left(self.by_age, key)]
+        else:
+            gone = set(self.keys[start:stop])
+            self.by_age = [key for key in self.by_age if key not in gone]
+        self.count -= sum(self.counts[start:stop])
+        del self.firsts[start:stop], self.keys[start:stop], self.counts[start:stop]
+        self._groups = None
+
+    def recount(self, at: int, count: int) -> None:
+        """A block has so many elements now."""
+        more = count - self.counts[at]
+        self.counts[at] = count
+        self.count += more
+        if self._groups is not None:
+            self._groups[at // _GROUP] += more
+
+    def before(self, at: int) -> int:
+        """How many elements the blocks before this one have."""
+        group = at // _GROUP
+        return sum(self._sums()[:group]) + sum(self.counts[group * _GROUP : at])
+
+    def find(self, index: int) -> tuple[int, int]:
+        """The block that has the element with this index, and the element's index there."""
+        if index < self.counts[0]:
+            return 0, index
+        last = self.count - self.counts[-1]
+        if index >= last:
+            return len(self.counts) - 1, index - last
+        group, index = _locate(self._sums(), index)
+        at, index = _locate(self.counts[group * _GROUP : (group + 1) * _GROUP], index)
+        return group * _GROUP + at, index
+
+    def find_all(self, indexes: Iterable[int]) -> Iterator[tuple[int, int]]:
+        """``find`` for many of them: all blocks are added up first."""
+        ends = [0, *accumulate(self.counts)]
+        for index in indexes:
+            at = bisect_right(ends, index) - 1
+            yield at, index - ends[at]
+
+    def _sums(self) -> list[int]:
+        if self._groups is None:
+            starts = range(0, len(self.counts), _GROUP)
+            self._groups = [sum(self.counts[start : start + _GROUP]) for start in starts]
+        return self._groups
+
+
+def _locate(counts: list[int], index: int) -> tuple[int, int]:
+    ends = [*accumulate(counts)]
+    at = bisect_right(ends, index)
+    return at, index - (ends[at - 1] if at else 0)
+
+
+_ALL: Final = 2**62  # as many elements as there are
+PART_MAX: Final = 1000
+SORTED_MAX: Final = 10_000  # at once, while others may ask for the interpreter
+_HEAP_SHARE: Final = 50  # a heap finds fewer than one in so many items faster than a sort
+READ_ALONE: Final = 10  # elements that are read together in the time that one takes
+
+
+class LongReadError(Exception):
+    """A command would read so many elements that others had to wait. It can read a ``frozen`` copy."""
+
+
+class Blocks:
+    """The blocks of all values."""
+
+    def __init__(self, number: int) -> None:
+        """``number`` is that of their table, behind those of the databases."""
+        self.hash = 0  # the sum of all blocks' hashes
+        self.memory_bytes = 0
+        self.changes: Changes[bytes] = Changes(Table.KEY, number)
+        # How many elements a command may yet read. To read more raises LongReadError.
+        self.read_max = NO_LIMIT
+        # How many elements a reply is made of at once. The others follow in ``Parts``.
+        self.part_max = _ALL
+        # Collections that commands have worked on, by their values: see ``Keyspace.open``.
+        # Invariant: their directories are in ``_rows``. None: none is kept open.
+        self.opened: dict[str, Any] | None = None
+        # By id. 0 has the row that counts ids. Collections have a ``Directory``.
+        self._rows: dict[int, Rows] = {0: Rows(0)}
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain.from_iterable(rows.blocks for rows in self._rows.values())
+
+    def get(self, key: bytes) -> bytes | None:
+        rows = self._rows.get(id_of(key))
+        return None if rows is None else rows.blocks.get(key)
+
+    def put(self, key: bytes, block: bytes) -> None:
+        self.write(self._rows[id_of(key)], key, block)
+
+    def read(self, directory: Directory, at: int) -> bytes:
+        """The block at this place."""
+        return directory.blocks[directory.keys[at]]
+
+    def write(self, rows: Rows, key: bytes, block: bytes) -> None:
+        """Add a block to those of a value, or replace it."""
+        self.changes.touch(key)
+        old, start = rows.blocks.get(key), crc32(key)
+        if old is None:
+            size_bytes, change = BLOCK_OVERHEAD_BYTES + len(block), crc32(block, start)
+        else:
+            size_bytes = len(block) - len(old)
+            change = crc32(block, start) - crc32(old, start)
+        rows.blocks[key] = block
+        rows.memory_bytes += size_bytes
+        self.memory_bytes += size_bytes
+        rows.hash += change
+        self.hash += change
+
+    def _new_id(self, count: int = 1) -> int:
+        """A number that nothing has ever had; the first one of so many."""
+        last = int(self.get(_LAST_ID) or b"0")
+        self.put(_LAST_ID, b"%d" % (last + count))
+        return last + 1
+
+    # ---- Whatever a pointer is for ----
+
+    def drop(self, part: bytes) -> None:
+        """A value with this part is gone. Does nothing if the part was no pointer."""
+        if not is_pointer(part):
+            return
+        rows = self._rows_of(part)
+        if self.opened:
+            self.opened.clear()
+        del self._rows[rows.id]
+        self.changes.drop(rows.all_keys(), rows.id, rows.blocks)
+        self.memory_bytes -= rows.memory_bytes
+        self.hash -= rows.hash
+
+    def copy(self, part: bytes) -> bytes:
+        """The same part for another key."""
+        if part.startswith(_STRING):
+            return self.new_string(b"".join(self.pieces(part)))
+        if not part.startswith(_COLLECTION):
+            return part
+        old = self.directory(part)
+        number = self._new_id(1 + len(old.keys))
+        numbers = range(number + 1, number + 1 + len(old.keys))
+        keys = [_BLOCK_KEY.pack(number, each) for each in numbers]
+        blocks = dict(zip(keys, map(old.blocks.__getitem__, old.keys), strict=True))
+        new = Directory(number, [*zip(old.firsts, keys, old.counts, strict=True)], blocks)
+        self.changes.touch_new(keys)
+        self._rows[number] = new
+        self.memory_bytes += new.memory_bytes
+        self.hash += new.hash
+        return _COLLECTION_POINTER.pack(_COLLECTION, number)
+
+    def require_few(self, count: int) -> None:
+        """Raises LongReadError if others had to wait while so many elements are read.
+
+        A command may read several collections, or one again and again: all count. An element that is
+        looked up, or looked at by itself, counts as READ_ALONE.
+        """
+        self.read_max -= count
+        if self.read_max < 0:
+            raise LongReadError
+
+    def is_long(self, count: int) -> bool:
+        """Whether ``require_few`` would raise. Only then may a command return a ``Later`` itself."""
+        return count > self.read_max
+
+    def steps(self, count: int) -> Iterator[tuple[int, int]]:
+        """From where to where each part of a reply goes that has so many elements."""
+        if count <= self.part_max:
+            yield 0, count
+            return
+        for start in range(0, count, self.part_max):
+            yield start, min(start + self.part_max, count)
+
+    def in_order(
+        self,
+        items: Iterable[_T],
+        key: Callable[[_T], Any],
+        *,
+        is_reversed: bool = False,
+        limit: int | None = None,
+    ) -> list[_T]:
+        """These items sorted, or the first ``limit`` of them. On a frozen copy others are served meanwhile.
+
+        Python serves no other thread while it sorts, so it sorts parts, and merges them step by step.
+        """
+        items = [*items]
+        if limit is not None and limit < len(items) // _HEAP_SHARE:
+            return (heapq.nlargest if is_reversed else heapq.nsmallest)(limit, items, key)
+        if self.part_max == _ALL or len(items) <= SORTED_MAX:
+            return sorted(items, key=key, reverse=is_reversed)[:limit]
+        starts = range(0, len(items), SORTED_MAX)
+        parts = [items[start : start + SORTED_MAX] for start in starts]
+        for part in parts:
+            part.sort(key=key, reverse=is_reversed)
+        return [
+            *islice(
+                heapq.merge(*parts, key=key, reverse=is_reversed), limit and min(limit, len(items))
+            )
+        ]
+
+    def reply(self, parts: Iterator[Reply]) -> Reply:
+        """The reply that has these parts. It is whole unless this is a frozen copy."""
+        return next(parts) if self.part_max == _ALL else Parts(parts)
+
+    def frozen(self, parts: Iterable[bytes]) -> Blocks:
+        """The blocks behind these parts, as they are now.
+
+        Blocks never change, so it is enough to copy where they are.
+        """
+        copy = Blocks(self.changes.database)
+        copy.part_max = PART_MAX
+        for part in filter(is_pointer, parts):
+            rows = self._rows_of(part)
+            copy._rows[rows.id] = rows.copy()
+        return copy
+
+    def frozen_whole(self) -> Blocks:
+        """Like ``frozen``, with the blocks of all values."""
+        copy = self.frozen(())
+        copy._rows = {number: rows.copy() for number, rows in self._rows.items()}
+        return copy
+
+    def size_bytes(self, part: bytes) -> int:
+        """The memory that the blocks behind a part take."""
+        return self._rows_of(part).memory_bytes if is_pointer(part) else 0
+
+    def _rows_of(self, pointer: bytes) -> Rows:
+        return self._rows[int.from_bytes(pointer[1 : 1 + _ID_BYTES])]
+
+    # ---- Strings ----
+
+    def new_string(self, data: bytes) -> bytes:
+        """The pointer to a string that is now in blocks."""
+        number = self._new_id()
+        pointer = _STRING_POINTER.pack(_STRING, number, len(data))
+        self._rows[number] = rows = Rows(number)
+        for at, key in enumerate(self.piece_keys(pointer)):
+            self.write(rows, key, data[at * PIECE_BYTES : (at + 1) * PIECE_BYTES])
+        return pointer
+
+    def pieces(self, pointer: bytes) -> Iterator[bytes]:
+        """All pieces of a string, one after the other."""
+        return map(self._rows_of(pointer).blocks.__getitem__, self.piece_keys(pointer))
+
+    def piece_keys(self, pointer: bytes) -> Iterator[bytes]:
+        return (piece_key(pointer, at) for at in range(-(-length_of(pointer) // PIECE_BYTES)))
+
+    # ---- Collections ----
+
+    def new_collection(self) -> tuple[bytes, Directory]:
+        """A pointer for a collection, and its directory. It needs a block at once."""
+        number = self._new_id()
+        self._rows[number] = directory = Directory(number)
+        return _COLLECTION_POINTER.pack(_COLLECTION, number), directory
+
+    def directory(self, pointer: bytes) -> Directory:
+        directory = self._rows[int.from_bytes(pointer[1:])]
+        assert type(directory) is Directory
+        return directory
+
+    def add(self, directory: Directory, added: Sequence[tuple[int, bytes, int]]) -> None:
+        """New blocks, in order: at, block and count of each. See ``Directory.insert_all``."""
+        if not added:
+            return
+        places = []
+        for number, (at, block, count) in enumerate(added, self._new_id(len(added))):
+            key = _BLOCK_KEY.pack(directory.id, number)
+            self.write(directory, key, block)
+            places.append((at, (boundary(block), key, count)))
+        directory.insert_all(places)
+
+    def remove(self, directory: Directory, start: int, stop: int) -> None:
+        """Delete the blocks from one place to before another."""
+        keys = directory.keys[start:stop]
+        for key in keys:
+            self.changes.touch(key)
+        blocks = [*map(directory.blocks.pop, keys)]
+        size_bytes = sum(map(len, blocks)) + len(blocks) * BLOCK_OVERHEAD_BYTES
+        change = sum(map(_hash, keys, blocks))
+        directory.memory_bytes -= size_bytes
+        self.memory_bytes -= size_bytes
+        directory.hash -= change
+        self.hash -= change
+        directory.delete(start, stop)
+
+    # ---- To the disk and back ----
+
+    def begin_flush(self) -> TableFlush[bytes]:
+        """See ``kvstore/data/engine/dirty_rows.py``."""
+        lost: dict[int, Mapping[bytes, bytes]] = {}
+        return self.changes.begin_flush(partial(self._row, lost), lost)
+
+    def _row(self, lost: Mapping[int, Mapping[bytes, bytes]], key: bytes) -> KeyRow | None:
+        """A row for the disk, which may be among those that were dropped just now."""
+        block = self.get(key)
+        if block is None:
+            block = lost.get(id_of(key), {}).get(key)
+        return None if block is None else (key, _VERSION, 0, block)
+
+    def load(self, rows: Iterable[KeyRow]) -> None:
+        """Fill an empty table with what a flush has handed out. Raises ValueError for other rows."""
+        found: dict[int, dict[bytes, bytes]] = {}
+        for key, _, _, block in rows:
+            if type(block) is not bytes:
+                raise ValueError("a text among the blocks")
+            found.setdefault(id_of(key), {})[key] = block
+        for number, blocks in found.items():
+            if len(next(iter(blocks))) == _BLOCK_KEY.size:
+                places = sorted(starmap(place_of, blocks.items()), key=itemgetter(0))
+                self._rows[number] = Directory(number, places, blocks)
+            else:
+                self._rows[number] = Rows(number, blocks)
+        self.hash = sum(rows.hash for rows in self._rows.values())
+        self.memory_bytes = sum(rows.memory_bytes for rows in self._rows.values())
+
+    def recompute_hash(self) -> int:
+        """``hash`` from scratch, for audits."""
+        return sum(
+            sum(map(_hash, rows.blocks, rows.blocks.values())) for rows in self._rows.values()
+        )
+
+
+# ---- Pointers to strings -------------------------------------------------------------------------
+
+
+def length_of(pointer: bytes) -> int:
+    """How many bytes the string has."""
+    length: int = _STRING_POINTER.unpack(pointer)[2]
+    return length
+
+
+def with_length(pointer: bytes, length: int) -> bytes:
+    """The pointer for when the string has become longer."""
+    return _STRING_POINTER.pack(_STRING, _STRING_POINTER.unpack(pointer)[1], length)
+
+
+def piece_key(pointer: bytes, number: int) -> bytes:
+    """The key of a string's piece. Pieces are numbered from 0."""
+    return _PIECE_KEY.pack(_STRING_POINTER.unpack(pointer)[1], number)
+
+
+# ---- Blocks of collections -----------------------------------------------------------------------
+
+
+def boundary(block: bytes) -> bytes:
+    """What stands before the first element. Raises ValueError if there is none."""
+    return block[: block.index(ELEMENT)]
+
+
+def is_pointer(part: bytes) -> bool:
+    """Whether a part of a value is a pointer to blocks, and not content."""
+    return part.startswith((_COLLECTION, _STRING))
+
+
+def is_collection(part: bytes) -> bool:
+    """Whether a part of a value is the pointer to a collection in blocks."""
+    return part.startswith(_COLLECTION)
+
+
+def keys_behind(pointer: bytes) -> tuple[bytes, bytes]:
+    """From where to before where the keys are of all blocks that a pointer leads to."""
+    number = id_of(pointer[1:])
+    return number.to_bytes(_ID_BYTES), (number + 1).to_bytes(_ID_BYTES)
+
+
+def place_of(key: bytes, block: bytes) -> Place:
+    return boundary(block), key, block.count(ELEMENT)
+
+
+def id_of(key: bytes) -> int:
+    """The id of the value that a block belongs to; 0 for the row that counts ids."""
+    return int.from_bytes(key[:_ID_BYTES])
+
+
+def number_of(key: bytes) -> int:
+    """A block's number. It tells which of two blocks is older."""
+    number: int = _BLOCK_KEY.unpack(key)[1]
+    return number
+
+
+def _hash(key: bytes, block: bytes) -> int:
+    return crc32(block, crc32(key))

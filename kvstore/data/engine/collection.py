@@ -1,0 +1,328 @@
+"""What maps and lists have in common: elements, whole or in blocks, and how they are written.
+
+In names and values, bytes from FD on are written as two. So the marks between them, FE and FF, stand
+nowhere else: ``bytes.find`` finds an element, and ``bytes.split`` takes a block apart, at the speed of C.
+Encoded names are in the order of the names.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, repeat
+from itertools import count as numbers_from
+from operator import add
+from typing import Final, TypeVar
+
+from kvstore.data.engine.block_layout import (
+    BLOCK_BYTES_MAX,
+    BYTES_SERVED,
+    FILL_FACTOR,
+    LONG_BLOCK_BYTES_MAX,
+    MERGED_BYTES_MAX,
+    WHOLE_BYTES_MAX,
+)
+from kvstore.data.engine.blocks import ELEMENT, Blocks, Directory, boundary
+
+_T = TypeVar("_T")
+
+_ELEMENT: Final = ELEMENT[0]
+# The first of two bytes that stand for one. Python looks ten times as fast for a number as for ``bytes``.
+ESCAPE: Final = 0xFD
+
+
+def escape(text: bytes) -> bytes:
+    """A name or value as it stands in a block."""
+    if text.isascii():
+        return text
+    if ESCAPE in text:
+        text = text.replace(b"\xfd", b"\xfd\x00")
+    return text.replace(b"\xfe", b"\xfd\x01").replace(b"\xff", b"\xfd\x02")
+
+
+# Stands between texts while they are encoded together. None of its ends is like its beginning, so it is
+# found in no other place, unless a text has it.
+_GAP: Final = b"\x1e\x1d\x1c\x1b"
+
+
+def escape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
+    """``escape`` for many. It returns ``texts`` itself if all of them stay as they are."""
+    joined = _GAP.join(texts)
+    if joined.isascii():
+        return texts
+    encoded = escape(joined)
+    return texts if encoded is joined else _split(encoded, texts, escape)
+
+
+def unescape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
+    joined = _GAP.join(texts)
+    return _split(unescape(joined), texts, unescape) if ESCAPE in joined else texts
+
+
+def _split(
+    joined: bytes, texts: Sequence[bytes], convert: Callable[[bytes], bytes]
+) -> Sequence[bytes]:
+    found = joined.split(_GAP)
+    return found if len(found) == len(texts) else [*map(convert, texts)]
+
+
+def unescape(text: bytes) -> bytes:
+    if ESCAPE not in text:
+        return text
+    text = text.replace(b"\xfd\x02", b"\xff").replace(b"\xfd\x01", b"\xfe")
+    return text.replace(b"\xfd\x00", b"\xfd")
+
+
+class Collection:
+    """The elements of a collection, while a command works on them."""
+
+    _fill_factor = FILL_FACTOR
+
+    def __init__(self, blocks: Blocks, part: bytes = b"") -> None:
+        """``part`` is that of a value, or empty for a new collection."""
+        # What the value has to hold now. Empty if there are no elements.
+        self.part = part
+        self._blocks = blocks
+        # None: the collection is kept whole, and ``part`` is its only block.
+        self._directory: Directory | None = None
+        if part and part[0] != _ELEMENT:
+            self._directory = blocks.directory(part)
+
+    def __len__(self) -> int:
+        if self._directory is None:
+            return self.part.count(ELEMENT)
+        return self._directory.count
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether it is not in blocks."""
+        return self._directory is None
+
+    def clear(self) -> None:
+        """Remove all elements."""
+        self._blocks.drop(self.part)
+        self.part, self._directory = b"", None
+
+    def delete(self, start: int, stop: int) -> None:
+        """Remove the elements from one index to before another."""
+        start, stop = max(start, 0), min(stop, len(self))
+        while start < stop:
+            at, index = self._find(start)
+            directory = self._directory
+            if directory is not None and not index and directory.counts[at] <= stop - start:
+                stop -= self._delete_blocks(at, stop - start)
+                continue
+            elements = self._sorted(self._block(at))
+            count = len(elements)
+            del elements[index : index + stop - start]
+            first = b"" if directory is None else directory.firsts[at]
+            self._write(at, block_of(first, elements) if elements else b"", len(elements) - count)
+            stop -= count - len(elements)
+
+    def _delete_blocks(self, start: int, count: int) -> int:
+        """Remove whole blocks with so many elements at most; returns how many those had."""
+        directory = self._directory
+        assert directory is not None
+        stop, removed = start, 0
+        while stop < len(directory.keys) and removed + directory.counts[stop] <= count:
+            removed += directory.counts[stop]
+            stop += 1
+        self._blocks.remove(directory, start, stop)
+        if not directory.keys:
+            self.clear()
+        return removed
+
+    # ---- Blocks ----
+
+    def _find(self, index: int) -> tuple[int, int]:
+        """The block that has an element, and the element's index there."""
+        return (0, index) if self._directory is None else self._directory.find(index)
+
+    def _block(self, at: int) -> bytes:
+        if self._directory is None:
+            return self.part
+        return self._blocks.read(self._directory, at)
+
+    def _read(self, start: int, stop: int, elements_of: Callable[[bytes], list[_T]]) -> list[_T]:
+        """The elements from one index to before another, as ``elements_of`` takes them from a block."""
+        start, stop = max(start, 0), min(stop, len(self))
+        if start >= stop:
+            return []
+        self._blocks.require_few(stop - start)
+        at, index = self._find(start)
+        found: list[_T] = []
+        count = index + stop - start
+        while len(found) < count:
+            found += elements_of(self._block(at))
+            at += 1
+        return found[index:count]
+
+    def _write(self, at: int, block: bytes, more: int) -> None:
+        """Replace a block by one that has so many elements more, or less."""
+        directory = self._directory
+        if directory is None:
+            self.part = block
+            if len(block) > WHOLE_BYTES_MAX:
+                self._fill(self._sorted(block))
+            return
+        count = directory.counts[at] + more
+        if not count:
+            self._blocks.remove(directory, at, at + 1)
+            if not directory.keys:
+                self.clear()
+            return
+        self._blocks.write(directory, directory.keys[at], block)
+        if more:
+            directory.recount(at, count)
+        if len(block) > BLOCK_BYTES_MAX and count > 1:
+            self._divide(at, self._sorted(block))
+        elif more < 0 and len(block) < MERGED_BYTES_MAX:
+            self._merge(at)
+
+    def _write_all(self, written: Mapping[int, tuple[bytes, int]]) -> None:
+        """``_write`` for many blocks: by their places, in order, what they have now, and how many.
+
+        Either all get more elements, or all get fewer. Those that get fewer are not divided, however long
+        they are: the others have to stay where they are.
+        """
+        directory = self._directory
+        if directory is None:
+            for block, count in written.values():
+                self._write(0, block if count else b"", 0)
+            return
+        added: list[tuple[int, bytes, int]] = []
+        empty, small = [], []
+        for at, (block, count) in written.items():
+            if len(block) > BLOCK_BYTES_MAX and 1 < count >= directory.counts[at]:
+                (block, *others), (count, *their_counts) = self._divided(at, block)
+                added += zip(repeat(at + 1), others, their_counts, strict=False)
+            elif not count:
+                empty.append(at)
+                continue
+            elif len(block) < MERGED_BYTES_MAX and count < directory.counts[at]:
+                small.append(at)
+            self._blocks.write(directory, directory.keys[at], block)
+            directory.recount(at, count)
+        self._blocks.add(directory, added)
+        self._remove_blocks(empty)
+        for at in reversed(small):  # the last one first, so that the others stay where they are
+            self._merge(at - bisect_left(empty, at))
+
+    def _remove_blocks(self, places: Sequence[int]) -> None:
+        directory = self._directory
+        assert directory is not None
+        stop = len(places)
+        while stop:  # the last ones first
+            start = stop - 1
+            while start and places[start - 1] == places[start] - 1:
+                start -= 1
+            self._blocks.remove(directory, places[start], places[stop - 1] + 1)
+            stop = start
+        if not directory.keys:
+            self.clear()
+
+    def _divided(self, at: int, block: bytes) -> tuple[list[bytes], list[int]]:
+        """The blocks that take the place of one that is too long, and their counts."""
+        raise NotImplementedError
+
+    def _sorted(self, block: bytes) -> list[bytes]:
+        """The elements of a block in their order, as they stand there."""
+        return block.split(ELEMENT)[1:]
+
+    def _boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
+        """For a new block there, between these two elements; None: there is none before."""
+        raise NotImplementedError
+
+    def _fill(self, elements: Sequence[bytes]) -> None:
+        """Replace all elements by these, which are too many to be kept whole."""
+        self._blocks.drop(self.part)
+        self.part, self._directory = self._blocks.new_collection()
+        groups = [*grouped(elements, BLOCK_BYTES_MAX * self._fill_factor)]
+        added = zip(repeat(0), *blocks_of(self._boundaries(groups), groups), strict=False)
+        self._blocks.add(self._directory, [*added])
+
+    def _boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
+        """For the first blocks of a collection, which get these elements."""
+        raise NotImplementedError
+
+    def _divide(self, at: int, elements: Sequence[bytes]) -> None:
+        """Move the second half of a block's elements into a new one."""
+        directory = self._directory
+        assert directory is not None
+        sizes = [*accumulate(map(len, elements))]
+        # Most often elements come in order: leave no blocks half full.
+        is_last = at == len(directory.keys) - 1
+        half = bisect_left(sizes, BLOCK_BYTES_MAX * self._fill_factor if is_last else sizes[-1] / 2)
+        half = min(max(half, 1), len(elements) - 1)
+        first = self._boundary(at + 1, elements[half - 1], elements[half])
+        if not _is_worth(first, sizes[-1]):
+            return
+        if first <= directory.firsts[at]:  # names from before the first boundary are here
+            directory.firsts[at] = b""
+        block = block_of(directory.firsts[at], elements[:half])
+        self._blocks.write(directory, directory.keys[at], block)
+        directory.recount(at, half)
+        self._blocks.add(
+            directory, [(at + 1, block_of(first, elements[half:]), len(elements) - half)]
+        )
+
+    def _merge(self, at: int) -> None:
+        """Put a block and a neighbour into one, if both are small."""
+        directory = self._directory
+        assert directory is not None
+        for left in (at, at - 1):
+            if 0 <= left < len(directory.keys) - 1:
+                one, other = self._block(left), self._block(left + 1)
+                if len(one) + len(other) <= MERGED_BYTES_MAX:
+                    # The newer block stays. A scan goes from old to new ones, and misses nothing.
+                    stays, goes = left, left + 1
+                    if directory.keys[goes] > directory.keys[stays]:
+                        stays, goes = goes, stays
+                    self._blocks.write(directory, directory.keys[stays], one + _body(other))
+                    directory.recount(stays, sum(directory.counts[left : left + 2]))
+                    directory.firsts[stays] = directory.firsts[left]
+                    self._blocks.remove(directory, goes, goes + 1)
+                    return
+
+
+def _body(block: bytes) -> bytes:
+    return block[len(boundary(block)) :]
+
+
+def block_of(first: bytes, elements: Sequence[bytes]) -> bytes:
+    return ELEMENT.join((first, *elements))
+
+
+def _is_worth(boundary: bytes, block_bytes: int) -> bool:
+    """Whether a block of this size had better be two, with this boundary between them."""
+    return len(boundary) * BYTES_SERVED <= block_bytes or block_bytes > LONG_BLOCK_BYTES_MAX
+
+
+def blocks_of(
+    firsts: Iterable[bytes], groups: Iterable[Sequence[bytes]]
+) -> tuple[list[bytes], list[int]]:
+    """The blocks that get these elements, and how many those are. Some groups may share one."""
+    blocks: list[bytes] = []
+    counts: list[int] = []
+    for first, group in zip(firsts, groups, strict=True):
+        if blocks and not _is_worth(first, len(blocks[-1])):
+            blocks[-1] = block_of(blocks[-1], group)
+            counts[-1] += len(group)
+        else:
+            blocks.append(block_of(first, group))
+            counts.append(len(group))
+    if len(blocks) > 1 and not _is_worth(boundary(blocks[-1]), len(blocks[-1])):
+        last = blocks.pop()
+        blocks[-1] += _body(last)
+        counts[-2:] = [sum(counts[-2:])]
+    return blocks, counts
+
+
+def grouped(elements: Sequence[bytes], bytes_max: float) -> Iterator[Sequence[bytes]]:
+    """The elements as they fill one block after the other, each up to this size."""
+    ends = [*map(add, accumulate(map(len, elements)), numbers_from(1))]  # with a mark for each
+    start = size_bytes = 0
+    while start < len(elements):
+        end = max(bisect_right(ends, size_bytes + bytes_max), start + 1)
+        yield elements[start:end]
+        start, size_bytes = end, ends[end - 1]

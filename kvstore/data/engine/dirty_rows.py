@@ -1,0 +1,300 @@
+"""Which rows of the state have changed.
+
+The keyspace and the client sessions each own a ``Changes``, and report every row to it just before
+they change it. Anything else that has to hear of changes belongs here too: there is one list.
+
+Rule: a flush hands out the state as it was when the flush began, whatever is applied while it runs.
+A row that changes before it was handed out is kept aside as it was.
+
+The caller holds the store lock for all of this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from enum import StrEnum
+from itertools import chain, islice
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from kvstore.data.engine.value_types import Value
+
+KeyRow = tuple[bytes, int, int, Value]  # key, version, deadline (0: none), value
+SessionRow = tuple[int, bytes]  # session id, everything else about the session
+
+
+class Table(StrEnum):
+    """The kinds of rows."""
+
+    KEY = "key"
+    SESSION = "session"
+
+
+class Slice(NamedTuple):
+    """Some changes: rows that are new or replace older ones, and keys whose rows are gone."""
+
+    table: Table
+    rows: Sequence[KeyRow | SessionRow]
+    gone: Sequence[bytes | int]
+    clear: bool = False  # delete all rows of the table first
+    database: int = 0  # the number of the keys' rows
+
+
+_K = TypeVar("_K", bound=bytes | int)
+
+
+# If more rows have changed since they were copied, it is cheaper to copy those in use again.
+COPIED_CHANGES_MAX: Final = 5000
+
+
+class Copied:
+    """The rows of which somebody has a copy, by their keys, and which of them have changed since."""
+
+    def __init__(self) -> None:
+        self.sizes: dict[bytes, int] = {}  # of the copies
+        self.changed: dict[bytes, None] = {}
+        self.is_void = False  # so much has changed that no copy is good any more
+
+    def touch(self, key: bytes) -> None:
+        if key in self.sizes:
+            self.note(key)
+
+    def touch_all(self, keys: Sequence[bytes]) -> None:
+        """The same for the blocks of one value."""
+        for key in keys:
+            self.touch(key)
+            if self.is_void:
+                return
+
+    def note(self, key: bytes) -> None:
+        """The row of this key has changed."""
+        self.changed[key] = None
+        if len(self.changed) > COPIED_CHANGES_MAX:
+            self.end()
+
+    def end(self) -> None:
+        """Follow no row any more."""
+        self.is_void = True
+        self.sizes, self.changed = {}, {}
+
+
+class Touched:
+    """What a command of the log has changed, for those who follow the state."""
+
+    def __init__(self) -> None:
+        self.keys: dict[tuple[int, bytes], None] = {}  # by database and name, in order
+        # The databases of which all keys were deleted or replaced, with the names that were there.
+        self.emptied: dict[int, Collection[bytes]] = {}
+        # Keys that the command found expired. They were gone before it did anything.
+        self.expired: list[tuple[int, bytes]] = []
+        # The fields that were removed from hashes because they have expired.
+        self.expired_fields: dict[tuple[int, bytes], list[bytes]] = {}
+        # The ids of the entries that XADD or XTRIM has removed under DELREF or ACKED.
+        self.trimmed_ids: Sequence[int] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.keys or self.emptied)
+
+    def clear(self) -> None:
+        self.keys.clear()
+        self.emptied.clear()
+        self.expired.clear()
+        self.expired_fields.clear()
+        self.trimmed_ids = ()
+
+
+class Changes(Generic[_K]):
+    """The rows of one table that changed since the last flush began."""
+
+    def __init__(self, table: Table, database: int = 0) -> None:
+        self._table = table
+        self.database = database
+        self.rows_number = database  # on the disk: see ``kvstore/data/engine/databases.py``
+        # A set in the order of changes. Keys and values that were made one after the other lie side
+        # by side in memory, so a flush in this order takes half the time.
+        self._keys: dict[_K, None] = {}
+        self._cleared = False  # all rows were deleted; ``_keys`` has what changed after that
+        # Keys of rows that were deleted together, and never come back.
+        self._dropped: list[Sequence[_K]] = []
+        self._flush: TableFlush[_K] | None = None
+        self.copied: Copied | None = None  # None: nobody has a copy
+        # The keys that clients wait for, and which of them have changed, with the number of their
+        # database. Both belong to ``kvstore/feeds/blocked_clients.py``.
+        self.awaited: Mapping[_K, object] = {}
+        self.woken: dict[tuple[int, _K], None] = {}
+        self.touched: Touched | None = None  # None: nobody follows the state
+
+    def touch(self, key: _K) -> None:
+        """The row of ``key`` is about to change."""
+        if self.touched is not None:
+            assert isinstance(key, bytes)
+            self.touched.keys[self.database, key] = None
+        if self.awaited:
+            self.wake(key)
+        if self._flush is not None:
+            self._flush.keep(key)
+        if self.copied is not None:
+            assert isinstance(key, bytes)
+            self.copied.touch(key)
+        self._keys[key] = None
+
+    def expire(self, key: _K) -> None:
+        """A command has met a key that has expired, and is about to delete it."""
+        if self.touched is not None:
+            assert isinstance(key, bytes)
+            self.touched.expired.append((self.database, key))
+
+    def expire_fields(self, key: _K, names: Sequence[bytes]) -> None:
+        """These fields of a hash have expired, and were removed."""
+        if self.touched is not None:
+            assert isinstance(key, bytes)
+            self.touched.expired_fields.setdefault((self.database, key), []).extend(names)
+
+    def touch_blocks(self, key: _K) -> None:
+        """What ``key`` holds is about to change, but for its row: the change is in the blocks."""
+        if self.touched is not None:
+            assert isinstance(key, bytes)
+            self.touched.keys[self.database, key] = None
+        self.wake(key)
+
+    def note_trimmed(self, ids: Sequence[int]) -> None:
+        """Tell followers which entries of a stream were trimmed, where its length does not show it."""
+        if self.touched is not None:
+            self.touched.trimmed_ids = ids
+
+    def wake(self, key: _K) -> None:
+        """What ``key`` holds is about to change, if clients wait for that."""
+        if key in self.awaited:
+            self.woken[self.database, key] = None
+
+    def touch_all(self, keys: Collection[_K]) -> None:
+        """``touch`` each of these."""
+        if self._flush is not None or self.copied is not None:
+            for key in keys:
+                self.touch(key)
+        else:
+            self._keys.update(dict.fromkeys(keys))
+
+    def touch_new(self, keys: Iterable[_K]) -> None:
+        """Rows with these keys are about to come. There were none with their number."""
+        self._keys.update(dict.fromkeys(keys))
+
+    def drop(self, keys: Sequence[_K], number: int, rows: Mapping[_K, bytes]) -> None:
+        """These rows are gone for ever: all with this ``number`` in their keys.
+
+        Takes the same time for any number of them. Neither ``keys`` nor ``rows`` may change later.
+        """
+        if self._flush is not None:
+            self._flush.keep_dropped(number, rows)
+        if self.copied is not None:
+            self.copied.touch_all(keys)  # type: ignore[arg-type]  # as in ``touch``
+        self._dropped.append(keys)
+
+    def clear(self, old: Collection[_K]) -> None:
+        """All rows were deleted; they had these keys. A flush that is under way still has them."""
+        self.replace(old, ())
+
+    def replace(self, old: Collection[_K], keys: Iterable[_K]) -> None:
+        """All rows were deleted, and rows with these keys took their place."""
+        if self.touched is not None:
+            self.touched.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
+        self._keys, self._dropped = dict.fromkeys(keys), []
+        self._cleared = True
+        # A copy: another thread lets clients leave meanwhile.
+        self.woken.update(((self.database, key), None) for key in [*self.awaited])
+        if self.copied is not None:
+            self.copied.end()
+
+    def begin_flush(
+        self,
+        row: Callable[[_K], KeyRow | SessionRow | None],
+        lost: dict[int, Mapping[_K, bytes]] | None = None,
+    ) -> TableFlush[_K]:
+        """Everything that changed until now. ``row`` gives the row that a key has at present.
+
+        It finds in ``lost``, by their number, the rows that are dropped while the flush runs.
+        """
+        self._flush = flush = TableFlush(
+            self._table, self.rows_number, self._keys, self._dropped, self._cleared, row, lost
+        )
+        self._keys, self._dropped = {}, []
+        self._cleared = False
+        return flush
+
+    def end_flush(self, flush: TableFlush[_K], *, saved: bool) -> None:
+        """``flush`` is over. If it was not saved, the next one includes its changes."""
+        self._flush = None
+        if saved or self._cleared:  # after a clear, what changed before it no longer matters
+            return
+        self._cleared = flush.clear
+        # Add the smaller set to the larger one: a million keys would hold the lock for a while.
+        small, large = sorted((self._keys, flush.keys), key=len)
+        large.update(small)
+        self._keys = large
+        self._dropped += flush.dropped
+
+
+class TableFlush(Generic[_K]):
+    """The changes of one table on their way to the disk."""
+
+    def __init__(
+        self,
+        table: Table,
+        database: int,
+        keys: dict[_K, None],
+        dropped: list[Sequence[_K]],
+        clear: bool,
+        row: Callable[[_K], KeyRow | SessionRow | None],
+        lost: dict[int, Mapping[_K, bytes]] | None,
+    ) -> None:
+        self.keys = keys  # does not change while the flush runs
+        self.dropped = dropped
+        self.clear = clear
+        self._table = table
+        self._database = database
+        self._row = row
+        also_gone = (key for group in dropped for key in group if key not in keys)
+        self._left = chain(keys, also_gone)
+        # Rows of ``keys`` that changed since the flush began, as they were before. A key that was
+        # handed out already gets one too, which nobody reads: finding that out would cost more.
+        self._kept: dict[_K, KeyRow | SessionRow | None] = {}
+        self._lost = {} if lost is None else lost
+        self._is_taken = False  # all rows were handed out; to save them may take much longer
+
+    def keep(self, key: _K) -> None:
+        """The row of ``key`` is about to change."""
+        if not self._is_taken and key in self.keys and key not in self._kept:
+            self._kept[key] = self._row(key)
+
+    def keep_dropped(self, number: int, rows: Mapping[_K, bytes]) -> None:
+        """See ``Changes.drop``."""
+        if not self._is_taken:
+            self._lost[number] = rows
+
+    def slices(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[Slice]:
+        """All changes. Each slice is taken under ``lock``."""
+        if self.clear:
+            yield Slice(self._table, (), (), clear=True, database=self._database)
+        while True:
+            with lock:
+                part = self._take(rows_max)
+            if part is None:
+                # Without the lock, as this may free much memory.
+                self._kept = {}
+                self._lost.clear()
+                return
+            yield part
+
+    def _take(self, count: int) -> Slice | None:
+        kept, read = self._kept, self._row
+        rows, gone = [], []
+        for key in islice(self._left, count):
+            row = kept[key] if key in kept else read(key)
+            if row is None:
+                gone.append(key)
+            else:
+                rows.append(row)
+        if not rows and not gone:
+            self._is_taken = True
+            return None
+        return Slice(self._table, rows, gone, database=self._database)

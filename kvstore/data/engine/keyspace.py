@@ -1,0 +1,876 @@
+"""Keys, values, versions, deadlines: the only place that changes a key.
+
+The functions of ``kvstore/data/basic_types/strings.py`` and ``kvstore/data/keys.py`` are made of these few methods.
+Whatever has to follow each change (the hash of the state, the memory that it takes, the flush to
+disk, the event that a client may wait for) follows here, once for all commands.
+
+A ``Keyspace`` is one of Redis' numbered databases. All of them live at the same ``Moment``.
+
+Rule 1: a write that changes something has the next *revision*, a number that only grows. The keys
+that it writes get it as their *version*, whether their value or their deadline changed. Only what the
+consumers of a stream do leaves its version alone. A write that changes nothing leaves revision,
+versions and hash alone.
+Rule 2: an expired key never comes back (promise G5). While an entry of the log is applied, the time
+is the entry's own stamp, which is the same on every node, and an expired key is deleted as soon as
+a command meets it. A reader's clock proves nothing: another primary's clock may be behind it. But
+time in the log never goes back. So a reader may only miss a key that has expired by the latest stamp
+there. A read that meets a key which has expired since raises ``ExpiredKeysError``; the server puts
+the time into the log, and reads again.
+
+Rule 3: a deadline that was given in Unix time stays in Unix time (docs/adr/0009). So it moves when the
+members' clocks are set right, and a time to live does not.
+
+Rule 4: a change costs what it changes. What is long is kept in *blocks* (``kvstore/data/engine/blocks.py``). Its
+key has a pointer to them. So an EXPIRE does not touch them, and an LPUSH only one.
+
+Other times are cluster time in milliseconds (see ``raft/apply/cluster_clock.py``). The caller holds the store lock.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import struct
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from copy import copy
+from functools import partial
+from hashlib import blake2b
+from operator import add, and_
+from types import NoneType
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+from kvstore.data.engine.block_layout import STRING_BYTES_MAX
+from kvstore.data.engine.blocks import ELEMENT, Blocks, is_collection
+from kvstore.data.engine.databases import SYSTEM_ROWS, Databases, rows_number
+from kvstore.data.engine.dirty_rows import Changes, KeyRow, Table, TableFlush
+from kvstore.data.engine.execution_context import Deadline, Event, Moment
+from kvstore.data.engine.expiring_fields import ExpiringFields, next_deadlines
+from kvstore.data.engine.scan_order import KeyOrder
+from kvstore.data.engine.value_types import (
+    EXPIRING_HASH,
+    LONG_STRING,
+    Value,
+    ValueType,
+    WrongTypeError,
+    pack,
+    type_of,
+    unpack,
+)
+from kvstore.protocol.arguments import Expiry
+
+Heap = list[tuple[int, bytes]]
+# In rows and hashes. A real deadline is later than the stamp of some entry, so it is never 0.
+_NO_DEADLINE: Final = 0
+
+# The most that one PURGE deletes. Keys may be long, and an entry of the log has to fit into a frame.
+# One key always does: it came in a request.
+EXPIRED_KEYS_BYTES_MAX: Final = 1024 * 1024
+
+# The memory that a key takes beside the bytes of key and value: two bytes objects, an int, and its
+# share of two dicts, which are between half and three quarters full. Calibrated against the
+# resident memory.
+RECORD_OVERHEAD_BYTES: Final = 240
+# What a text takes more than bytes of the same length.
+TEXT_OVERHEAD_BYTES: Final = 40
+# The memory that a deadline takes: an int, its share of a third dict, and a tuple in the heap.
+DEADLINE_OVERHEAD_BYTES: Final = 165
+
+_HEAP_SLACK: Final = 1000
+_TTL_SAMPLES: Final = 50
+# So many keys are set together.
+_TOGETHER_MIN: Final = 4
+_TOGETHER_MAX: Final = 64
+_LOADED_TOGETHER: Final = 500
+_EXPIRING: Final = EXPIRING_HASH.letter
+_ALL_FIELDS: Final = 2**62  # as the most that are removed
+
+_OPENED_MAX: Final = 100  # collections that are kept open
+_Collection = TypeVar("_Collection")
+
+_NO_BLOCKS: Final = 2**62  # as the largest size of a whole string
+
+
+class WatchedKeys:
+    """The keys that a client has watched, and what it has seen of them."""
+
+    def __init__(self) -> None:
+        # By database and key; 0: there was no such key.
+        self.versions: dict[tuple[int, bytes], int] = {}
+        # Whether something has happened that the versions may not show later: a key came, and may
+        # have gone again, or the databases were swapped.
+        self.is_touched = False
+
+
+class Keyspace:
+    """The keys of one database and what they hold, at the moment of one command."""
+
+    def __init__(
+        self, moment: Moment, number: int, databases: Databases[Keyspace], blocks: Blocks
+    ) -> None:
+        self.moment = moment
+        self.number = number
+        self.databases = databases  # all of them, for commands on more than one
+        # Invariant: it has the blocks of all values in ``databases``, and no others.
+        self.blocks = blocks
+        self.hash = 0  # the sum of all records' hashes: it does not depend on their order
+        self.memory_bytes = 0  # an estimate
+        self._record_hash: Callable[[bytes, Value, int, int], int] = _first_record_hash
+        self.changes: Changes[bytes] = Changes(Table.KEY, number)
+        self.changes.rows_number = rows_number(number)
+        # Rows with a later version are in ``changes``.
+        self._flushed_revision = 0
+        self._whole_bytes_max = _NO_BLOCKS
+        # Invariant: both have the same keys. They are two dicts of bytes and int, and not one of
+        # pairs, because the garbage collector skips such dicts (since Python 3.14: those that were
+        # there at the start). It would need a tenth of a second for a million pairs, and 30 ms for
+        # 20,000 that changed since its last round.
+        self._values: dict[bytes, Value] = {}
+        self._versions: dict[bytes, int] = {}
+        # Invariant: its keys are in ``_values`` too.
+        self._deadlines: dict[bytes, Deadline] = {}
+        # Hashes with fields that expire. No set, because the garbage collector skips such dicts.
+        self._expiring_hashes: dict[bytes, None] = {}
+        # (moment, key), the earliest first: deadlines in cluster time, and those in Unix time.
+        # Together they have every pair of ``_deadlines``, the ``next_deadlines`` of all hashes, and
+        # stale pairs that are no longer there: at most as many again plus _HEAP_SLACK.
+        self._heaps: tuple[Heap, Heap] = ([], [])
+        self._order: KeyOrder | None = None  # made when somebody scans
+        self.watches: dict[bytes, set[WatchedKeys]] = {}  # of this node's clients, by key
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._values)
+
+    def __contains__(self, key: bytes) -> bool:
+        """Whether a key is stored, maybe beyond its deadline."""
+        return key in self._values
+
+    def expiring(self) -> Iterator[bytes]:
+        """The keys with a deadline."""
+        return iter(self._deadlines)
+
+    @property
+    def expiring_count(self) -> int:
+        """The number of keys with a deadline."""
+        return len(self._deadlines)
+
+    @property
+    def expiring_hashes_count(self) -> int:
+        """The number of hashes with fields that expire."""
+        return len(self._expiring_hashes)
+
+    def mean_ttl_ms(self, now_ms: int) -> int:
+        """How long keys with a deadline still live on average, by a sample. From any thread, without a lock."""
+        heaps, deadlines = self._heaps, self._deadlines
+        step = sum(map(len, heaps)) // _TTL_SAMPLES + 1
+        ends_ms = [ms for ms, key in heaps[0][step // 2 :: step] if deadlines.get(key) == ms]
+        offset_ms = self.moment.clock_offset_ms
+        ends_ms += (
+            ms - offset_ms for ms, key in heaps[1][step // 2 :: step] if deadlines.get(key) == -ms
+        )
+        return max(0, sum(ends_ms) // len(ends_ms) - now_ms) if ends_ms else 0
+
+    def memory_usage(self, key: bytes) -> int:
+        """The memory that a key and its value take."""
+        value = self._values[key]
+        size_bytes = RECORD_OVERHEAD_BYTES + len(key) + _size_bytes(value)
+        if isinstance(value, str):
+            size_bytes += sum(map(self.blocks.size_bytes, unpack(value)))
+        deadlines = (key in self._deadlines) + (key in self._expiring_hashes)
+        return size_bytes + deadlines * DEADLINE_OVERHEAD_BYTES
+
+    # ---- What commands see ----
+
+    def get(self, key: bytes) -> Value | None:
+        """What a key holds; None if there is no such key, or no longer.
+
+        ``kvstore/data/engine/block_strings.py`` reads a string, whether it is kept whole or not. ``parts`` is for
+        all other types.
+        """
+        if key in self._deadlines and self.moment.is_over(self._deadlines[key]):
+            if self.moment.if_expired == "delete":
+                self.changes.expire(key)
+                self.delete(key, "expired")
+            return None
+        value = self._values.get(key)
+        if type(value) is str and value[0] == _EXPIRING and self._is_over(value):
+            if self.moment.if_expired == "delete":
+                self.changes.expire(key)
+                self.tell("hexpired", key)
+                self.delete(key)
+            return None
+        return value
+
+    def strings(self, names: Sequence[bytes], now_ms: int) -> Sequence[bytes | None] | None:
+        """What GET answers for each of these at that time. None: one has expired, or is no short string."""
+        if self._deadlines:
+            deadlines = [*filter(None, map(self._deadlines.get, names))]
+            # Those in Unix time are below 0, so they are looked at one by one.
+            is_near = min(deadlines, default=now_ms + 1) <= now_ms
+            if is_near and min(map(self.moment.deadline_ms, deadlines)) <= now_ms:
+                return None
+        found: list[Any] = [*map(self._values.get, names)]
+        types = {*map(type, found)}
+        if str in types:
+            return None
+        misses = found.count(None) if NoneType in types else 0
+        self.moment.misses += misses
+        self.moment.hits += len(found) - misses
+        return found
+
+    def _is_over(self, value: Value) -> bool:
+        """Whether this is a hash of which all fields have expired. Raises ExpiredKeysError."""
+        return type(value) is str and value[0] == _EXPIRING and not self._fields(value).exist()
+
+    def _fields(self, value: str) -> ExpiringFields:
+        return ExpiringFields(self.blocks, self.moment, *unpack(value))
+
+    def parts(self, key: bytes, kind: ValueType) -> Sequence[bytes]:
+        """The parts of a key's value, all empty if there is no such key. Raises WrongTypeError.
+
+        A hash has one, or those of ``kvstore/data/engine/expiring_fields.py``.
+        """
+        value = self.get(key)
+        if value is None:
+            return kind.empty
+        if type(value) is str and (value[0] == kind.letter or type_of(value).name == kind.name):
+            return unpack(value)
+        raise WrongTypeError
+
+    def open(
+        self, key: bytes, kind: ValueType, make: Callable[[Keyspace, Sequence[bytes]], _Collection]
+    ) -> _Collection:
+        """What ``make`` makes of the parts of a key's value, for a command to work on.
+
+        If all of it is in blocks, the value stays as it is while they change. So the next commands get the
+        same object. Raises WrongTypeError.
+        """
+        value, opened = self.get(key), self.blocks.opened
+        if type(value) is not str or value[0] != kind.letter:
+            return make(self, self.parts(key, kind))
+        if opened and value in opened:
+            found: _Collection = opened[value]
+            return found
+        parts = unpack(value)
+        made = make(self, parts)
+        if opened is not None and parts[0][:1] != ELEMENT and all(map(is_collection, parts)):
+            if len(opened) == _OPENED_MAX:
+                opened.clear()
+            opened[value] = made
+        return made
+
+    def version(self, key: bytes) -> int:
+        """The version of a key that ``get`` found."""
+        return self._versions[key]
+
+    def deadline(self, key: bytes) -> Deadline | None:
+        """When a key that ``get`` found expires; None: never."""
+        return self._deadlines.get(key)
+
+    def deadline_ms(self, key: bytes) -> int | None:
+        """The same in cluster time."""
+        deadline = self._deadlines.get(key)
+        return None if deadline is None else self.moment.deadline_ms(deadline)
+
+    def is_alive(self, key: bytes) -> bool:
+        """Whether a key is there and has not expired. Unlike ``get``, this never deletes it."""
+        deadline, value = self._deadlines.get(key), self._values.get(key)
+        if value is None or (deadline is not None and self.moment.has_passed(deadline)):
+            return False
+        return not self._is_over(value)
+
+    def note_look_up(self, *names: bytes) -> None:
+        """Somebody has just looked for these keys to read them."""
+        moment, may_be_over = self.moment, self._deadlines or self._expiring_hashes
+        for key in names:
+            if key in self._values and (not may_be_over or self.is_alive(key)):
+                moment.hits += 1
+            else:
+                moment.misses += 1
+
+    def held(self, key: bytes) -> Value:
+        """What a key holds that ``is_alive``."""
+        return self._values[key]
+
+    def order(self) -> KeyOrder:
+        """The keys for SCAN. Other nodes have other buckets, so take no key to ``get`` from here."""
+        if self._order is None:
+            self._order = KeyOrder(self._values)
+        return self._order
+
+    def frozen(self, names: Iterable[bytes]) -> Keyspace:
+        """What these keys hold now, to be read while others change the store.
+
+        The time there is that of the log: by then nobody has seen more fields expire.
+        """
+        values = {name: value for name in names if (value := self.get(name)) is not None}
+        texts = [value for value in values.values() if isinstance(value, str)]
+        blocks = self.blocks.frozen(part for text in texts for part in unpack(text))
+        keys = self._frozen(values, blocks)
+        keys._versions = {name: self._versions[name] for name in values}
+        return keys
+
+    def frozen_whole(self) -> Keyspace:
+        """Like ``frozen`` for all keys, without their versions. Takes about 20 ms per million."""
+        gone = [key for key in self.overdue() if self.get(key) is None]
+        values = self._values.copy()
+        for key in gone:
+            del values[key]
+        return self._frozen(values, self.blocks.frozen_whole())
+
+    def _frozen(self, values: dict[bytes, Value], blocks: Blocks) -> Keyspace:
+        moment = copy(self.moment)
+        moment.now_ms = moment.stamp_ms
+        moment.hits = moment.misses = 0
+        keys = Keyspace(moment, self.number, self.databases, blocks)
+        keys._values = values
+        return keys
+
+    def stored(self, names: Iterable[bytes]) -> list[Value | None]:
+        """What each of these keys holds, even if it has expired."""
+        return [*map(self._values.get, names)]
+
+    def overdue(self) -> set[bytes]:
+        """The stored keys that may have expired: all that have are among them. Visits no others."""
+        found = set()
+        for heap, offset_ms in zip(self._heaps, (0, self.moment.clock_offset_ms), strict=True):
+            nodes = [0]
+            while nodes:
+                at = nodes.pop()
+                if at < len(heap) and heap[at][0] <= self.moment.now_ms + offset_ms:
+                    found.add(heap[at][1])
+                    nodes += (2 * at + 1, 2 * at + 2)
+        return {key for key in found if key in self._values}
+
+    def deadline_after(self, expiry: Expiry) -> Deadline:
+        """The deadline that a command asks for; it may have passed already."""
+        moment = self.moment
+        if expiry.is_absolute and moment.keeps_unix_time:
+            return Deadline(-max(1, expiry.ms))
+        return Deadline(max(0, expiry.deadline_ms(moment.now_ms, moment.clock_offset_ms)))
+
+    def report_expired(self, keys: Iterable[bytes]) -> None:
+        """Raises ExpiredKeysError if one of ``keys`` has expired since the latest stamp."""
+        if self.moment.if_expired == "report" and (self._deadlines or self._expiring_hashes):
+            for key in keys:
+                if key in self._deadlines or key in self._expiring_hashes:
+                    self.get(key)
+
+    # ---- What commands change ----
+
+    def put(
+        self,
+        key: bytes,
+        value: Value,
+        deadline: Deadline | None = None,
+        event: str = "set",
+        *,
+        keeps_blocks: bool = False,
+        keeps_version: bool = False,
+    ) -> None:
+        """Set a key. If the deadline has passed already, delete the key instead.
+
+        The blocks of the former value are deleted, unless the new one is made of them
+        (``keeps_blocks``). A key that ``keeps_version`` has not changed for those who watch it.
+        """
+        moment = self.moment
+        keeps_version = keeps_version and key in self._values
+        if key in self.watches and not keeps_version:
+            self._touch_watches((key,))
+        if deadline is not None and moment.has_passed(deadline):
+            self._end(key, "del" if event == "expire" else "expired")
+            return
+        self.changes.touch(key)
+        version = self._versions[key] if keeps_version else moment.next_revision
+        if type(value) is bytes and len(value) > self._whole_bytes_max:
+            value = pack(LONG_STRING, (self.blocks.new_string(value),))
+        change = self._record_hash(key, value, version, deadline or _NO_DEADLINE)
+        old_value = self._values.get(key)
+        old_deadline = None
+        if old_value is None:
+            self.memory_bytes += RECORD_OVERHEAD_BYTES + len(key) + _size_bytes(value)
+            if self._order is not None and not self._order.touch(key):
+                self._order = None
+            self.tell("new", key)
+        else:
+            if key in self._deadlines:
+                old_deadline = self._deadlines[key]
+            self.memory_bytes += _size_bytes(value) - _size_bytes(old_value)
+            change -= self._record_hash(
+                key, old_value, self._versions[key], old_deadline or _NO_DEADLINE
+            )
+            if type(old_value) is str and old_value is not value and not keeps_blocks:
+                self._drop(old_value)
+        self.hash += change
+        self._values[key] = value
+        self._versions[key] = version
+        moment.revision = moment.next_revision
+        if deadline is not None:
+            self._set_deadline(key, deadline)
+        elif old_deadline is not None:
+            self._clear_deadline(key)
+        if self._expiring_hashes or (type(value) is str and value[0] == _EXPIRING):
+            self._follow_fields(key, old_value, value)
+        if moment.events is not None:
+            self.tell(event, key)
+
+    def put_all(self, names: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """``put`` each of these short strings, one after the other, with a revision for each."""
+        # A few at a time, so that their rows stay in the processor's cache.
+        for at in range(0, len(names), _TOGETHER_MAX):
+            some = names[at : at + _TOGETHER_MAX], values[at : at + _TOGETHER_MAX]
+            if len(some[0]) < _TOGETHER_MIN or not self._put_together(*some):
+                for name, value in zip(*some, strict=True):
+                    self.moment.next_revision = self.moment.revision + 1
+                    self.put(name, value)
+
+    def _put_together(self, names: Sequence[bytes], values: Sequence[bytes]) -> bool:
+        """``put_all`` without a loop in Python. False: it can't be done so, and nothing was done.
+
+        Of a key that comes again only the last value counts.
+        """
+        moment, new = self.moment, dict(zip(names, values, strict=True))
+        old: list[Any] = [*map(self._values.get, new)]
+        types = {*map(type, old)}
+        if str in types or moment.events is not None:  # blocks to drop, or something to tell
+            return False
+        if self.watches:
+            self._touch_watches(self.watches.keys() & new.keys())
+        known: Collection[bytes] = new
+        versions = dict(zip(names, itertools.count(moment.revision + 1)))
+        old_versions = [*map(self._versions.get, new, itertools.repeat(0))]
+        # Somebody with a copy wants to hear of all changes.
+        since = moment.revision if self.changes.copied else self._flushed_revision
+        self.changes.touch_all([n for n, v in zip(new, old_versions, strict=True) if v <= since])
+        if NoneType in types:
+            added = [name for name, value in zip(new, old, strict=True) if value is None]
+            self.memory_bytes += len(added) * RECORD_OVERHEAD_BYTES + sum(map(len, added))
+            if self._order is not None and not all(map(self._order.touch, added)):
+                self._order = None
+            known = [name for name, value in zip(new, old, strict=True) if value is not None]
+            old, old_versions = [v for v in old if v is not None], [v for v in old_versions if v]
+        self.memory_bytes += sum(map(len, new.values())) - sum(map(len, old))
+        self.hash += _hash_of_strings(new, new.values(), versions.values())
+        self.hash -= _hash_of_strings(known, old, old_versions)
+        for name in self._deadlines.keys() & new.keys():
+            self.hash -= self._deadlines[name]
+            self._clear_deadline(name)
+        self._values.update(new)
+        self._versions.update(versions)
+        moment.revision += len(names)
+        return True
+
+    def _end(self, key: bytes, event: str) -> None:
+        if key in self._values:
+            self.delete(key, event)
+
+    def update(
+        self,
+        key: bytes,
+        kind: ValueType,
+        parts: tuple[bytes, ...],
+        event: str,
+        *,
+        keeps_version: bool = False,
+    ) -> None:
+        """Keep what a command has made of the parts of a key's value. It expires when it did.
+
+        If all parts are empty now, the key goes.
+        """
+        old = self._values.get(key)
+        if not any(parts):
+            if old is not None:
+                self.tell(event, key)
+                self.delete(key, keeps_blocks=True)
+        elif (
+            type(old) is not str
+            or len(old) <= len(parts[0])  # it has grown, as most often
+            or old[0] != kind.letter
+            or unpack(old) != parts
+        ):
+            value, deadline = pack(kind, parts), self._deadlines.get(key)
+            self.put(key, value, deadline, event, keeps_blocks=True, keeps_version=keeps_version)
+        elif keeps_version:
+            self.changes.touch_blocks(key)
+            self.moment.revision = self.moment.next_revision
+            self.tell(event, key)
+        else:
+            self._renew(key, event)
+
+    def _renew(self, key: bytes, event: str) -> None:
+        """Give a key its new version when only its blocks have changed: what ``put`` comes to then."""
+        if key in self.watches:
+            self._touch_watches((key,))
+        self.changes.touch(key)
+        moment, old_version = self.moment, self._versions[key]
+        version = self._versions[key] = moment.revision = moment.next_revision
+        self.hash += (version - old_version) * _weight(key)
+        if moment.events is not None:
+            self.tell(event, key)
+
+    def replace(self, key: bytes, kind: ValueType, parts: Sequence[bytes], event: str) -> None:
+        """Set a key to a new value with these parts, or delete it if they are all empty."""
+        if any(parts):
+            self.put(key, pack(kind, parts), event=event)
+        elif self.get(key) is not None:
+            self.delete(key)
+
+    def delete(self, key: bytes, event: str = "del", *, keeps_blocks: bool = False) -> None:
+        """Delete a key that is there. The blocks stay if another key gets the pointer to them."""
+        self.changes.touch(key)
+        self.moment.revision = self.moment.next_revision
+        value, version = self._values.pop(key), self._versions.pop(key)
+        if type(value) is str and not keeps_blocks:
+            self._drop(value)
+        deadline = self._deadlines.get(key)
+        self.memory_bytes -= RECORD_OVERHEAD_BYTES + len(key) + _size_bytes(value)
+        self.hash -= self._record_hash(key, value, version, deadline or _NO_DEADLINE)
+        if deadline is not None:
+            self._clear_deadline(key)
+        if self._expiring_hashes:
+            self._follow_fields(key, value, None)
+        if event in self.moment.lost_counts:
+            self.moment.lost_counts[event] += 1
+        if self._order is not None and not self._order.touch(key):
+            self._order = None
+        self.tell(event, key)
+
+    def tell(self, event: str, key: bytes) -> None:
+        """Report an event that comes with another one: ``expire`` after ``set``.
+
+        Some changes have no event. Theirs is empty.
+        """
+        if event and self.moment.events is not None:
+            self.moment.events.append(Event(event, self.number, key))
+
+    def clear(self) -> None:
+        """Delete all keys. This takes a revision, even if there were none."""
+        for value in self._values.values():
+            if isinstance(value, str):
+                self._drop(value)
+        old = self._values
+        # New dicts: a flush that is under way goes on with the old ones.
+        self._values, self._versions, self._deadlines, self._heaps = {}, {}, {}, ([], [])
+        self._expiring_hashes = {}
+        self._order = None
+        self.changes.clear(old)
+        self.moment.revision = self.moment.next_revision
+        self.hash = self.memory_bytes = 0
+
+    def swap(self, other: Keyspace) -> None:
+        """Exchange all keys with another database; they keep their versions."""
+        for keys in (self, other):
+            keys._touch_watches([k for k in keys.watches if self.is_alive(k) or other.is_alive(k)])
+        # Copies: a flush that is under way goes on with the old dicts. They take some tens of
+        # milliseconds per million keys.
+        self._values, other._values = other._values.copy(), self._values.copy()
+        self._versions, other._versions = other._versions.copy(), self._versions.copy()
+        self._deadlines, other._deadlines = other._deadlines.copy(), self._deadlines.copy()
+        self._expiring_hashes, other._expiring_hashes = (
+            other._expiring_hashes,
+            self._expiring_hashes,
+        )
+        self._heaps, other._heaps = other._heaps, self._heaps
+        self.hash, other.hash = other.hash, self.hash
+        self.memory_bytes, other.memory_bytes = other.memory_bytes, self.memory_bytes
+        self.moment.uses.forget()  # it knows keys by their database
+        for keys, old in ((self, other), (other, self)):
+            keys._order = None
+            keys.changes.replace(old._values, keys._values)
+        self.moment.revision = self.moment.next_revision
+
+    def touch_all_watches(self) -> None:
+        """Another state is about to take the place of this one."""
+        self._touch_watches(self.watches)
+
+    def _touch_watches(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            for watched in self.watches[key]:
+                watched.is_touched = True
+
+    def _set_deadline(self, key: bytes, deadline: Deadline) -> None:
+        if key not in self._deadlines:
+            self.memory_bytes += DEADLINE_OVERHEAD_BYTES
+        self._deadlines[key] = deadline
+        heapq.heappush(self._heaps[deadline < 0], (abs(deadline), key))
+        self._trim_heaps()
+
+    def _clear_deadline(self, key: bytes) -> None:
+        del self._deadlines[key]
+        self.memory_bytes -= DEADLINE_OVERHEAD_BYTES
+        self._trim_heaps()
+
+    def _follow_fields(self, key: bytes, old: Value | None, new: Value | None) -> None:
+        """Note when the fields of a hash expire, if that has changed."""
+        before, after = next_deadlines(old), next_deadlines(new)
+        if before == after:
+            return
+        if not after:
+            self._expiring_hashes.pop(key, None)
+            self.memory_bytes -= DEADLINE_OVERHEAD_BYTES
+        elif not before:
+            self._expiring_hashes[key] = None
+            self.memory_bytes += DEADLINE_OVERHEAD_BYTES
+        for deadline in after:
+            if deadline not in before:
+                heapq.heappush(self._heaps[deadline < 0], (abs(deadline), key))
+        self._trim_heaps()
+
+    def _trim_heaps(self) -> None:
+        count = len(self._deadlines) + 2 * len(self._expiring_hashes)
+        if sum(map(len, self._heaps)) > 2 * count + _HEAP_SLACK:
+            self._make_heaps()
+
+    def _make_heaps(self) -> None:
+        self._heaps = ([], [])
+        for key, deadline in self._deadlines.items():
+            self._heaps[deadline < 0].append((abs(deadline), key))
+        for key in self._expiring_hashes:
+            for deadline in next_deadlines(self._values[key]):
+                self._heaps[deadline < 0].append((abs(deadline), key))
+        for heap in self._heaps:
+            heapq.heapify(heap)
+
+    # ---- Long strings ----
+
+    def keep_in_blocks(self) -> None:
+        """The members have agreed on level 6: long strings are kept in blocks from now on."""
+        self._whole_bytes_max = STRING_BYTES_MAX
+        # Sorted, because the order of a dict depends on how this node got its state.
+        for key in sorted(k for k, v in self._values.items() if len(v) > STRING_BYTES_MAX):
+            self.changes.touch(key)
+            value, version = self._values[key], self._versions[key]
+            deadline = self._deadlines.get(key, _NO_DEADLINE)
+            assert type(value) is bytes
+            short = self._values[key] = pack(LONG_STRING, (self.blocks.new_string(value),))
+            self.memory_bytes += _size_bytes(short) - len(value)
+            self.hash += self._record_hash(key, short, version, deadline)
+            self.hash -= self._record_hash(key, value, version, deadline)
+
+    def whole(self, value: Value) -> bytes:
+        """All bytes of a string. Raises WrongTypeError."""
+        return value if type(value) is bytes else b"".join(self.pieces(value))
+
+    def pieces(self, value: Value) -> Iterator[bytes]:
+        """A string in pieces, one after the other. Raises WrongTypeError."""
+        if isinstance(value, bytes):
+            return iter((value,))
+        if type_of(value) is not LONG_STRING:
+            raise WrongTypeError
+        return self.blocks.pieces(*unpack(value))
+
+    def copied(self, value: Value) -> Value:
+        """The same value, with blocks of its own."""
+        if isinstance(value, bytes):
+            return value
+        return pack(type_of(value), [*map(self.blocks.copy, unpack(value))])
+
+    def _drop(self, value: str) -> None:
+        """Delete the blocks of a value that is gone."""
+        for part in unpack(value):
+            self.blocks.drop(part)
+
+    # ---- Expired keys ----
+
+    def due(self, now_ms: int, limit: int) -> list[tuple[bytes, Deadline]]:
+        """Keys whose deadline has passed, with their deadlines, the earliest first: for one PURGE.
+
+        A hash of which a field has expired comes with the deadline of the field. There are at most
+        ``limit`` keys, and EXPIRED_KEYS_BYTES_MAX of them unless the first one is longer.
+        """
+        if not any(self._heaps):  # as is asked ten times a second
+            return []
+        found: list[tuple[int, bytes, Deadline]] = []
+        for sign, ahead_ms in ((1, 0), (-1, self.moment.clock_offset_ms)):
+            pairs = self._due_in(self._heaps[sign < 0], sign, now_ms + ahead_ms, limit)
+            found += ((ms - ahead_ms, key, Deadline(sign * ms)) for ms, key in pairs)
+        found.sort()
+        return _for_one_purge((key, deadline) for _, key, deadline in found[:limit])
+
+    def _due_in(self, heap: Heap, sign: int, now_ms: int, limit: int) -> Heap:
+        found: Heap = []
+        while heap and heap[0][0] <= now_ms and len(found) < limit:
+            pair = heapq.heappop(heap)
+            moment_ms, key = pair
+            is_there = self._deadlines.get(key) == sign * moment_ms
+            if key in self._expiring_hashes:
+                is_there = is_there or sign * moment_ms in next_deadlines(self._values[key])
+            # A pair that was pushed twice comes twice in a row.
+            if is_there and (not found or found[-1] != pair):
+                found.append(pair)
+        # They stay until a PURGE is applied: the caller's proposal may fail.
+        for pair in found:
+            heapq.heappush(heap, pair)
+        return found
+
+    def purge_fields(self, key: bytes, count_max: int) -> int:
+        """Remove the fields of a hash that have expired, but for those beyond ``count_max``.
+
+        Returns how many. Does nothing to other keys.
+        """
+        if key not in self._expiring_hashes or not (value := self.get(key)):
+            return 0
+        fields = self._fields(str(value))
+        names = fields.purge(count_max)
+        if names:
+            self.changes.expire_fields(key, names)
+            self.update(key, *fields.kept(), "hexpired")
+        return len(names)
+
+    def end_moments(self) -> None:
+        """Delete the keys and fields whose deadline in Unix time has passed."""
+        has_passed = self.moment.has_passed
+        ended = [
+            key
+            for key, deadline in self._deadlines.items()
+            if deadline < 0 and has_passed(deadline)
+        ]
+        for key in ended:
+            self.delete(key, "expired")
+        ended = [
+            key
+            for key in self._expiring_hashes
+            if any(d < 0 and has_passed(d) for d in next_deadlines(self._values[key]))
+        ]
+        # Sorted, because the order of a dict depends on how this node got its state.
+        for key in sorted(ended):
+            self.purge_fields(key, _ALL_FIELDS)
+
+    # ---- To the disk and back ----
+
+    def row(self, key: bytes) -> KeyRow | None:
+        """The row of a key for the disk; None if there is no such key."""
+        return _row(self._values, self._versions, self._deadlines, key)
+
+    def begin_flush(self) -> TableFlush[bytes]:
+        """See ``kvstore/data/engine/dirty_rows.py``."""
+        self._flushed_revision = self.moment.revision
+        row = partial(_row, self._values, self._versions, self._deadlines)
+        return self.changes.begin_flush(row)
+
+    def load(self, rows: Iterable[KeyRow]) -> None:
+        """Fill an empty keyspace with what ``row`` gave.
+
+        Many rows at a time, without a loop in Python: it would take twice as long.
+        """
+        rows, size_bytes = iter(rows), 0
+        while some := list(itertools.islice(rows, _LOADED_TOGETHER)):
+            names, versions, deadlines, values = zip(*some, strict=True)
+            self._values.update(zip(names, values, strict=True))
+            self._versions.update(zip(names, versions, strict=True))
+            if any(deadlines):
+                pairs = zip(names, deadlines, strict=True)
+                self._deadlines.update((name, Deadline(ms)) for name, ms in pairs if ms)
+            if self._record_hash is _record_hash and {*map(type, values)} == {bytes}:
+                self.hash += _hash_of_strings(names, values, versions) + sum(deadlines)
+                size_bytes += sum(map(len, values))
+            else:
+                self.hash += sum(map(self._record_hash, names, values, versions, deadlines))
+                size_bytes += sum(map(_size_bytes, values))
+                hashes = (n for n, v in zip(names, values, strict=True) if next_deadlines(v))
+                self._expiring_hashes.update(dict.fromkeys(hashes))
+            size_bytes += sum(map(len, names))
+        self._flushed_revision = max(self._versions.values(), default=0)
+        self.memory_bytes = (
+            size_bytes
+            + len(self._values) * RECORD_OVERHEAD_BYTES
+            + (len(self._deadlines) + len(self._expiring_hashes)) * DEADLINE_OVERHEAD_BYTES
+        )
+        self._make_heaps()
+
+    def hash_cheaply(self) -> None:
+        """The members have agreed on level 4. Takes a second per million keys."""
+        self._record_hash = _record_hash
+        self.hash = self.recompute_hash()
+
+    def recompute_hash(self) -> int:
+        """``hash`` from scratch, for audits; takes about a second per million keys."""
+        versions, deadlines, record_hash = self._versions, self._deadlines, self._record_hash
+        return sum(
+            record_hash(key, value, versions[key], deadlines.get(key, _NO_DEADLINE))
+            for key, value in self._values.items()
+        )
+
+
+class HiddenKeyspace(Keyspace):
+    """Rows that no client can name: nobody is told what happens to them."""
+
+    def __init__(self, moment: Moment, databases: Databases[Keyspace], blocks: Blocks) -> None:
+        super().__init__(moment, SYSTEM_ROWS, databases, blocks)
+        self.changes.rows_number = SYSTEM_ROWS
+
+    def tell(self, event: str, key: bytes) -> None:
+        """Do nothing."""
+
+
+def _size_bytes(value: Value) -> int:
+    return len(value) if type(value) is bytes else len(value) + TEXT_OVERHEAD_BYTES
+
+
+def _row(
+    values: dict[bytes, Value],
+    versions: dict[bytes, int],
+    deadlines: dict[bytes, Deadline],
+    key: bytes,
+) -> KeyRow | None:
+    value = values.get(key)
+    if value is None:
+        return None
+    return key, versions[key], deadlines.get(key, _NO_DEADLINE), value
+
+
+def _for_one_purge(pairs: Iterable[tuple[bytes, Deadline]]) -> list[tuple[bytes, Deadline]]:
+    """The first of these, as many as fit into one entry of the log, but at least one."""
+    taken: list[tuple[bytes, Deadline]] = []
+    room_bytes = EXPIRED_KEYS_BYTES_MAX
+    for pair in pairs:
+        room_bytes -= len(pair[0])
+        if taken and room_bytes < 0:
+            break
+        taken.append(pair)
+    return taken
+
+
+# ---- The hash of one record --------------------------------------------------------------------
+
+
+def _record_hash(key: bytes, value: Any, version: int, deadline: int) -> int:
+    """The hash from level 4 on. It finds what a bug or bad memory does; no attacker is meant.
+
+    The length of the key is in it: without it, ``ab`` + ``c`` and ``a`` + ``bc`` would look the same.
+    """
+    if type(value) is str:  # then the version counts in a way that is quickly changed
+        weight = _weight(key)
+        return crc32(value.encode("latin-1"), weight) + version * weight + deadline
+    return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + deadline
+
+
+def _hash_of_strings(
+    names: Collection[bytes], values: Iterable[Any], versions: Collection[int]
+) -> int:
+    """The sum of ``_record_hash`` of strings that never expire."""
+    starts = map(and_, map(add, versions, map(len, names)), itertools.repeat(0xFFFFFFFF))
+    hashes = map(crc32, names, starts)
+    return sum(map(crc32, values, hashes)) + sum(versions)
+
+
+def _weight(key: bytes) -> int:
+    """An odd number for each key, so that two versions that were mixed up show."""
+    return crc32(key, len(key)) | 1
+
+
+_pack_hash_header = struct.Struct(">IQQ").pack
+_unpack_hash = struct.Struct(">Q").unpack
+
+
+def _first_record_hash(key: bytes, value: Value, version: int, deadline: int) -> int:
+    """The hash before level 3, which takes five times as long."""
+    hashed = blake2b(_pack_hash_header(len(key), version, deadline) + key, digest_size=8)
+    if isinstance(value, str):
+        raise TypeError("there are no blocks before level 6")
+    hashed.update(value)
+    number: int = _unpack_hash(hashed.digest())[0]
+    return number

@@ -1,0 +1,83 @@
+"""Deterministic random numbers for SPOP, and random numbers for reads such as SRANDMEMBER.
+
+The seed of a write follows from the log, so all nodes draw the same members, and so does the
+process that runs scripts. Each read gets a new seed.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Final
+from zlib import crc32
+
+from kvstore.data.engine.execution_context import Moment
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.errors import TooLargeError
+from kvstore.version import DRAWS_LEVEL
+
+# With repeated elements a reply could be longer than any collection.
+REPEATED_MAX: Final = 100_000
+
+_MASK: Final = 2**64 - 1
+_reads: Final = count()
+
+
+class Chance:
+    """Numbers that follow from a seed, by the generator SplitMix64."""
+
+    def __init__(self, seed: int) -> None:
+        self._state = seed
+
+    @classmethod
+    def of_read(cls, moment: Moment) -> Chance:
+        """Another one for each read."""
+        return cls(crc32(b"%d %d" % (moment.now_ms, next(_reads))))
+
+    @classmethod
+    def of_write(cls, moment: Moment, key: bytes, length: int) -> Chance:
+        """The generator for a write that is about to remove members of a key with this length.
+
+        All commands of a transaction or script have the same revision, so their draws are numbered.
+        Call this only if the write changes the key: a script's other calls are not in the log.
+        """
+        seed = crc32(b"%d %d %b" % (moment.next_revision, length, key))
+        if moment.level < DRAWS_LEVEL:
+            return cls(seed)
+        revision, count = moment.draws
+        number = count if revision == moment.next_revision else 0
+        moment.draws = moment.next_revision, number + 1
+        return cls(number << 32 | seed)
+
+    def below(self, limit: int) -> int:
+        """A number from 0 to before ``limit``, each as likely as the others."""
+        self._state = (self._state + 0x9E3779B97F4A7C15) & _MASK
+        number = self._state
+        number = (number ^ number >> 30) * 0xBF58476D1CE4E5B9 & _MASK
+        number = (number ^ number >> 27) * 0x94D049BB133111EB & _MASK
+        return (number ^ number >> 31) * limit >> 64
+
+    def ranks(self, length: int, count: int) -> list[int]:
+        """Which elements to take of so many, as Redis reads a count: a negative one may repeat some.
+
+        Raises TooLargeError.
+        """
+        if count < -REPEATED_MAX:
+            raise TooLargeError(f"at most {REPEATED_MAX} elements can be drawn with repetitions")
+        if count < 0:
+            return [self.below(length) for _ in range(-count if length else 0)]
+        if count >= length:
+            return [*range(length)]
+        # Floyd's way: each choice of ranks is as likely as the others, and few numbers are drawn.
+        taken: dict[int, None] = {}
+        for last in range(length - count, length):
+            rank = self.below(last + 1)
+            taken[last if rank in taken else rank] = None
+        return [*taken]
+
+
+def ranks_to_read(keys: Keyspace, length: int, count: int | None) -> list[int]:
+    """``Chance.ranks`` for a read; None: one of them. Raises LongReadError."""
+    count = 1 if count is None else count
+    drawn_count = 0 if count >= length else abs(count)
+    keys.blocks.require_few(drawn_count)  # others would wait already while the ranks are drawn
+    return Chance.of_read(keys.moment).ranks(length, count)

@@ -1,0 +1,45 @@
+"""GETS: all that a key holds, of whatever type, with its version.
+
+The line language shows it as JSON: a hash as an object, a list and a set as arrays, a sorted set as an
+object of scores, and a stream as its entries in time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from kvstore.data.basic_types import hashes, lists, sets
+from kvstore.data.engine.block_strings import as_reply
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import EXPIRING_HASH, HASH, LIST, SET, SORTED_SET, STREAM
+from kvstore.data.stream import stream_commands
+from kvstore.data.zset import sorted_set
+from kvstore.protocol.replies import Double, Reply
+
+commands: Final = Commands("string")
+
+
+@commands.read("GETS key", "kv-0.1 fast")
+def gets(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the value of a key, of any type, with its version; or null."""
+    value = keys.get(key)
+    read = _READERS.get(value[0]) if isinstance(value, str) else None
+    reply = as_reply(keys, value) if read is None else read(keys, key)
+    return None if reply is None else [reply, keys.version(key)]
+
+
+def _scores(keys: Keyspace, key: bytes) -> Reply:
+    members = sorted_set.find(keys, key)
+    return {member: Double(score) for member, score in members.slice(0, len(members))}
+
+
+# By the letter of the type.
+_READERS: Final[Mapping[str, Callable[[Keyspace, bytes], Reply]]] = {
+    **dict.fromkeys((HASH.letter, EXPIRING_HASH.letter), hashes.hgetall),
+    LIST.letter: lambda keys, key: lists.lrange(keys, key, (0, -1)),
+    SET.letter: sets.smembers,
+    SORTED_SET.letter: _scores,
+    STREAM.letter: lambda keys, key: stream_commands.xrange(keys, (b"XRANGE", key, b"-", b"+")),
+}

@@ -1,0 +1,55 @@
+"""How Redis 7.0 would hold a value with its default settings: what OBJECT ENCODING answers.
+
+It follows from what the value is now. Redis also remembers: a hash that once was large stays a
+hashtable there.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.engine.value_types import (
+    EXPIRING_HASH,
+    HASH,
+    LIST,
+    LONG_STRING,
+    SET,
+    SORTED_SET,
+    STREAM,
+    Value,
+    type_of,
+    unpack,
+)
+from kvstore.protocol.arguments import canonical_int
+
+_EMBEDDED_BYTES_MAX: Final = 44
+_ALWAYS: Final = {LONG_STRING: b"raw", LIST: b"quicklist", STREAM: b"stream"}
+
+# A small map is packed: up to so many names, and words of so many bytes.
+_NAMES_MAX: Final = {HASH: 512, EXPIRING_HASH: 512, SET: 512, SORTED_SET: 128}
+_WORD_BYTES_MAX: Final = 64
+# No packed one has larger blocks, so there is no need to read the elements of any that has.
+_PACKED_BYTES_MAX: Final = 256 * 1024
+
+
+def encoding_of(blocks: Blocks, value: Value) -> bytes:
+    """The word for it."""
+    if isinstance(value, bytes):
+        if canonical_int(value) is not None:
+            return b"int"
+        return b"embstr" if len(value) <= _EMBEDDED_BYTES_MAX else b"raw"
+    kind = type_of(value)
+    if kind in _ALWAYS:
+        return _ALWAYS[kind]
+    part = unpack(value)[0]  # where a map of any type has all names
+    names = BlockMap(blocks, part)
+    is_small = len(names) <= _NAMES_MAX[kind] and blocks.size_bytes(part) <= _PACKED_BYTES_MAX
+    if kind is SET:
+        is_packed = is_small and None not in map(canonical_int, names.names())
+        return b"intset" if is_packed else b"hashtable"
+    is_packed = is_small and max(map(len, names.words())) <= _WORD_BYTES_MAX
+    if is_packed:
+        return b"listpack"
+    return b"skiplist" if kind is SORTED_SET else b"hashtable"

@@ -1,0 +1,1 @@
+"""Redis' serialization format, as used by DUMP and dump.rdb."""

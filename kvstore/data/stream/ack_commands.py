@@ -1,0 +1,200 @@
+"""XDELEX, XACKDEL and XNACK: delete stream entries with regard to consumer groups, or release them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.stream.consumer_groups import NO_CONSUMER, Pending, find_group
+from kvstore.data.stream.group_commands import open_group
+from kvstore.data.stream.group_references import POLICIES, References
+from kvstore.data.stream.ids import parse_id
+from kvstore.data.stream.stream_state import Stream
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import INT64_MAX, canonical_int, parse_int, printable, syntax_error
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.version import STREAM_CLAIMS_LEVEL
+
+commands: Final = Commands("stream", level=STREAM_CLAIMS_LEVEL)
+
+# ---- Deleting ----------------------------------------------------------------------------------
+
+# What XDELEX and XACKDEL answer for each id.
+_MISSING: Final = -1
+_DELETED: Final = 1
+_REFERENCED: Final = 2
+
+Deletion = tuple[bytes, list[int]]  # one of POLICIES, and the ids
+
+
+def parse_xdelex(argv: Argv) -> Deletion:
+    """The policy and the ids of XDELEX. Raises BadRequestError."""
+    return _parse_deletion(argv, 2)
+
+
+def parse_xackdel(argv: Argv) -> Deletion:
+    """The policy and the ids of XACKDEL. Raises BadRequestError."""
+    return _parse_deletion(argv, 3)
+
+
+def _parse_deletion(argv: Argv, at: int) -> Deletion:
+    policy = b""
+    ids: Argv = ()
+    while at < len(argv):
+        option = argv[at].upper()
+        if option in POLICIES and not policy:
+            policy = option
+            at += 1
+        elif option == b"IDS" and at + 1 < len(argv):
+            ids = _counted_ids(
+                argv,
+                at,
+                "Number of IDs must be a positive integer",
+                "The `numids` parameter must match the number of arguments",
+            )
+            at += 2 + len(ids)
+        else:
+            raise syntax_error()
+    if not ids:
+        raise BadRequestError("IDS option is required")
+    return policy or b"KEEPREF", [*map(parse_id, ids)]
+
+
+def _counted_ids(argv: Argv, at: int, not_positive: str, too_few: str) -> Argv:
+    """The ids of the ``IDS numids id ...`` at this index. Raises BadRequestError with one of the texts."""
+    count = canonical_int(argv[at + 1])
+    if count is None or count < 1:
+        raise BadRequestError(not_positive)
+    if at + 2 + count > len(argv):
+        raise BadRequestError(too_few)
+    return argv[at + 2 : at + 2 + count]
+
+
+@commands.write(
+    "XDELEX key [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
+    "8.2.0 fast frees: RW delete",
+    parse_xdelex,
+)
+def xdelex(keys: Keyspace, key: bytes, asked: Deletion) -> Reply:
+    """Deletes entries. Returns for each id 1, -1 if it is missing, or 2 if ACKED has kept it."""
+    policy, numbers = asked
+    stream = Stream(keys, key)
+    kept, deleted = _delete(stream, policy, numbers, is_changed=False)
+    return _results(numbers, dict.fromkeys(deleted, _DELETED), kept)
+
+
+@commands.write(
+    "XACKDEL key group [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
+    "8.2.0 fast frees: RW update delete",
+    parse_xackdel,
+)
+def xackdel(keys: Keyspace, key: bytes, group: bytes, asked: Deletion) -> Reply:
+    """Acknowledges entries and deletes them. Returns for each id 1, -1 if it was not pending, or 2 if
+    ACKED has kept it.
+    """
+    policy, numbers = asked
+    stream = Stream(keys, key)
+    found = find_group(stream, group)
+    pending = [each.id for each in found.find_all(numbers)] if found else []
+    if not (found and pending):
+        return [_MISSING] * len(numbers)
+    found.acknowledge(pending)
+    kept, _ = _delete(stream, policy, pending, is_changed=True)
+    return _results(numbers, {each: _REFERENCED if each in kept else _DELETED for each in pending})
+
+
+def _delete(
+    stream: Stream, policy: bytes, numbers: Sequence[int], *, is_changed: bool
+) -> tuple[set[int], list[int]]:
+    """Delete entries and save the stream. Returns the ids that ACKED has kept, and those deleted."""
+    kept = References(stream).among(numbers) if policy == b"ACKED" else set()
+    if policy == b"DELREF" and References(stream).remove(numbers):
+        is_changed = True
+    deleted = stream.delete(number for number in numbers if number not in kept)
+    if deleted or is_changed:
+        stream.save("xdel" if deleted else "")
+    return kept, deleted
+
+
+def _results(numbers: Sequence[int], first: dict[int, int], kept: Collection[int] = ()) -> Reply:
+    """The result for each id. Those in ``first`` hold only for the first time that the id is named."""
+    return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in numbers]
+
+
+# ---- Releasing ---------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class NackOptions:
+    """The arguments of XNACK."""
+
+    mode: bytes  # SILENT, FAIL or FATAL
+    numbers: Sequence[int] = ()
+    deliveries: int | None = None  # RETRYCOUNT
+    is_forced: bool = False
+
+    def count_after(self, deliveries: int) -> int:
+        """The delivery count that a released entry gets."""
+        if self.deliveries is not None:
+            return self.deliveries
+        if self.mode == b"FATAL":
+            return INT64_MAX
+        return max(deliveries - 1, 0) if self.mode == b"SILENT" else deliveries
+
+
+def parse_xnack(argv: Argv) -> NackOptions:
+    """The arguments of XNACK. Raises BadRequestError."""
+    options = NackOptions(argv[3].upper())
+    if options.mode not in (b"SILENT", b"FAIL", b"FATAL"):
+        raise BadRequestError("mode must be SILENT, FAIL, or FATAL")
+    ids: Argv = ()
+    at = 4
+    while at < len(argv):
+        option, has_value = argv[at].upper(), at + 1 < len(argv)
+        if option == b"FORCE":
+            options.is_forced = True
+            at += 1
+        elif option == b"IDS" and has_value:
+            ids = _counted_ids(
+                argv, at, "numids must be a positive integer", "number of IDs doesn't match numids"
+            )
+            at += 2 + len(ids)
+        elif option == b"RETRYCOUNT" and has_value:
+            options.deliveries = parse_int(argv[at + 1])
+            if options.deliveries < 0:
+                raise BadRequestError("Invalid RETRYCOUNT value, must be >= 0")
+            at += 2
+        else:
+            raise BadRequestError(f"Unrecognized XNACK option '{printable(argv[at])}'")
+    if not ids:
+        raise BadRequestError("syntax error, expected IDS keyword")
+    options.numbers = [*map(parse_id, ids)]
+    return options
+
+
+@commands.write(
+    "XNACK key group SILENT|FAIL|FATAL IDS numids id [id ...] [RETRYCOUNT count] [FORCE]",
+    "8.8.0 fast frees: RW update",
+    parse_xnack,
+)
+def xnack(keys: Keyspace, key: bytes, group: bytes, options: NackOptions) -> Reply:
+    """Releases pending entries, so that any consumer can claim them at once. Returns how many."""
+    stream, found = open_group(keys, key, group)
+    former = found.find_all(options.numbers)
+    counts = {each.id: each.deliveries for each in former}
+    released: dict[int, Pending] = {}  # in the order in which they will be claimed
+    released_count = 0
+    for number in options.numbers:
+        if number in counts or (options.is_forced and stream.entries.find(number)):
+            counts[number] = options.count_after(counts.get(number, 0))
+            released.pop(number, None)
+            released[number] = Pending(number, NO_CONSUMER, 0, counts[number])
+            released_count += 1
+    if released:
+        found.build_idle_index()
+        found.deliver([*released.values()], former)
+        stream.save("")
+    return released_count

@@ -1,0 +1,397 @@
+"""The consumer groups of a stream, as rows of one ``BlockMap``.
+
+    g, name of a group              its number, the last id that it was given, how many it has read
+    c, group, name of a consumer    its number, when it was seen
+    n, number                       the name of the group or the consumer
+    p, group, id                    a pending entry: its consumer, when and how often it was delivered
+    o, consumer, id                 the same entry, among those of its consumer
+    t, group, time, sequence        the id of the same entry, in the order of deliveries
+
+The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A group
+gets it with its first CLAIM or XNACK, so other groups do not pay for it. From then on its ``g`` row also
+has the last sequence number, and each ``p`` row its own. An entry that XNACK has released belongs to
+NO_CONSUMER, and was delivered at time 0.
+
+Groups and consumers are numbered, as a million pending entries name them. How many there are of
+anything follows from ranks, so nothing is counted. ``kvstore/data/stream/group_commands.py`` has the commands.
+
+Commands deal in Unix time, as Redis does. The rows have cluster time, so setting a clock makes nobody
+idle. A row says itself which of both it has: below level 7 all have Unix time, and keep it until the
+consumer or the entry gets a new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.execution_context import Moment
+from kvstore.data.stream.ids import ID_MAX, pack_id, pack_int, unpack_id, unpack_ints
+from kvstore.data.stream.stream_state import Stream
+from kvstore.version import STREAM_CLAIMS_LEVEL
+
+_GROUP: Final = b"g"
+_CONSUMER: Final = b"c"
+_NUMBER: Final = b"n"
+_PENDING: Final = b"p"
+_OWNED: Final = b"o"
+_IDLE: Final = b"t"
+
+NO_CONSUMER: Final = 0  # the numbers of consumers begin at 1
+
+# In a row, this number is the beginning of cluster time. Smaller times are Unix time, which RESTORE sets
+# to any number of 64 bits.
+_CLUSTER_TIME: Final = 2**65
+_TIME_MAX: Final = 2**64 - 1
+
+
+class Consumer(NamedTuple):
+    """A consumer of a group."""
+
+    name: bytes
+    number: int
+    seen_ms: int  # Unix time, as in ``Pending``
+
+
+class Pending(NamedTuple):
+    """An entry that was delivered, and that nobody has acknowledged."""
+
+    id: int
+    consumer: int  # its number
+    delivered_ms: int
+    deliveries: int
+
+
+@dataclass(slots=True)
+class Group:
+    """A consumer group, while a command works on it."""
+
+    rows: BlockMap
+    moment: Moment
+    name: bytes
+    number: int
+    last_id: int  # that was delivered
+    read_count: int | None  # of entries from the first there ever was to ``last_id``; None: unknown
+    sequence: int | None = None  # of the last delivery; None: the group has no idle index
+
+    def save(self) -> None:
+        """Keep ``last_id``, ``read_count`` and ``sequence``."""
+        count = 0 if self.read_count is None else self.read_count + 1
+        value = pack_int(self.number) + pack_id(self.last_id) + pack_int(count)
+        if self.sequence is not None:
+            value += pack_int(self.sequence)
+        self.rows.put(_GROUP + self.name, value)
+
+    def destroy(self) -> None:
+        """Remove the group, and all that belongs to it."""
+        for consumer in [*self.consumers()]:
+            _delete(self.rows, _OWNED, consumer.number)
+            self.rows.remove(_NUMBER + pack_int(consumer.number))
+        _delete(self.rows, _CONSUMER, self.number)
+        _delete(self.rows, _PENDING, self.number)
+        _delete(self.rows, _IDLE, self.number)
+        self.rows.remove(_NUMBER + pack_int(self.number))
+        self.rows.remove(_GROUP + self.name)
+
+    # ---- Consumers -----------------------------------------------------------------------------
+
+    def consumers(self) -> Iterator[Consumer]:
+        """All of them by name."""
+        prefix = _CONSUMER + pack_int(self.number)
+        for name, value in self.rows.pairs(*_range(_CONSUMER, self.number)):
+            yield self._consumer(name[len(prefix) :], value)
+
+    @property
+    def consumer_count(self) -> int:
+        return _count(self.rows, _CONSUMER, self.number)
+
+    def consumer(self, name: bytes) -> Consumer | None:
+        value = self.rows.get(self._consumer_row(name))
+        return None if value is None else self._consumer(name, value)
+
+    def _consumer(self, name: bytes, value: bytes) -> Consumer:
+        number, time = unpack_ints(value)
+        return Consumer(name, number, self._unix_ms(time))
+
+    def name_of(self, consumer: int) -> bytes:
+        """The name of the consumer with this number."""
+        return self.rows.get(_NUMBER + pack_int(consumer)) or b""
+
+    def see(self, name: bytes, seen_ms: int) -> tuple[int, bool]:
+        """The number of a consumer that was there then, and whether it is new."""
+        known = self.consumer(name)
+        number = known.number if known else _new_number(self.rows, name)
+        self.rows.put(self._consumer_row(name), pack_int(number) + self._pack_time(seen_ms))
+        return number, known is None
+
+    def remove_consumer(self, consumer: Consumer) -> int:
+        """Remove a consumer and its pending entries; how many those were."""
+        count = self.owned_count(consumer.number)
+        # Ranges go block by block. That leaves other blocks than before, so it needs a level.
+        if self.moment.level < STREAM_CLAIMS_LEVEL:
+            self.acknowledge([pending.id for pending in self.owned(consumer.number)])
+        elif count == self.pending_count:
+            _delete(self.rows, _PENDING, self.number)
+            _delete(self.rows, _IDLE, self.number)
+            _delete(self.rows, _OWNED, consumer.number)
+        else:
+            start, stop = map(self.rows.rank, _range(_OWNED, consumer.number))
+            owned, prefix = _OWNED + pack_int(consumer.number), _PENDING + pack_int(self.number)
+            names = self.rows.names_between(start, stop)
+            self.rows.delete(start, stop)
+            found = self.rows.take_all([prefix + name[len(owned) :] for name in names])
+            if self.sequence is not None:
+                self._unindex(found.values())
+        self.rows.remove(_NUMBER + pack_int(consumer.number))
+        self.rows.remove(self._consumer_row(consumer.name))
+        return count
+
+    def _consumer_row(self, name: bytes) -> bytes:
+        return _CONSUMER + pack_int(self.number) + name
+
+    # ---- Pending entries -----------------------------------------------------------------------
+
+    def pending(self, first: int = 0, last: int = ID_MAX) -> Iterator[Pending]:
+        """The pending entries from one id to another."""
+        for number, value in self._ids(_PENDING + pack_int(self.number), first, last):
+            yield self._pending(number, value)
+
+    def owned(self, consumer: int, first: int = 0, last: int = ID_MAX) -> Iterator[Pending]:
+        """Those of one consumer."""
+        for number, _ in self._ids(_OWNED + pack_int(consumer), first, last):
+            pending = self.find(number)
+            assert pending is not None, "a consumer owns an entry that is not pending"
+            yield pending
+
+    def _ids(self, prefix: bytes, first: int, last: int) -> Iterator[tuple[int, bytes]]:
+        for name, value in self.rows.pairs(prefix + pack_id(first), prefix + pack_id(last) + b"\0"):
+            yield unpack_id(name[len(prefix) :]), value
+
+    @property
+    def pending_count(self) -> int:
+        return _count(self.rows, _PENDING, self.number)
+
+    def pending_ends(self) -> tuple[int, int]:
+        """The first and the last id that is pending. There has to be one."""
+        start, stop = map(self.rows.rank, _range(_PENDING, self.number))
+        names = [name for name, _ in self.rows.pick((start, stop - 1))]
+        first, last = (unpack_id(name[len(_PENDING + pack_int(self.number)) :]) for name in names)
+        return first, last
+
+    def owned_count(self, consumer: int) -> int:
+        return _count(self.rows, _OWNED, consumer)
+
+    def find(self, number: int) -> Pending | None:
+        """The pending entry with this id."""
+        value = self.rows.get(self._pending_row(number))
+        return None if value is None else self._pending(number, value)
+
+    def find_all(self, numbers: Iterable[int]) -> list[Pending]:
+        """Those of these entries that are pending."""
+        prefix = _PENDING + pack_int(self.number)
+        found = self.rows.get_all([prefix + pack_id(number) for number in numbers])
+        return [self._pending(unpack_id(row[len(prefix) :]), value) for row, value in found.items()]
+
+    def _pending(self, number: int, value: bytes) -> Pending:
+        consumer, time, deliveries, *_ = unpack_ints(value)
+        return Pending(number, consumer, self._unix_ms(time), deliveries)
+
+    def deliver(self, delivered: Sequence[Pending], former: Iterable[Pending]) -> None:
+        """Keep these as pending. ``former`` has all of them that were pending already."""
+        owners = {pending.id: pending.consumer for pending in delivered}
+        self.rows.remove_all(
+            [_owned_row(old) for old in former if owners.get(old.id, old.consumer) != old.consumer]
+        )
+        prefix = _PENDING + pack_int(self.number)
+        rows: dict[bytes, bytes] = {}
+        for number, consumer, delivered_ms, deliveries in delivered:
+            name, owner = pack_id(number), pack_int(consumer)
+            time = pack_int(0) if consumer == NO_CONSUMER else self._pack_time(delivered_ms)
+            rows[prefix + name] = owner + time + pack_int(deliveries)
+            if consumer != NO_CONSUMER:
+                rows[_OWNED + owner + name] = b""
+        if self.sequence is None:
+            self.rows.exchange_all(rows)
+            return
+        for number in dict.fromkeys(pending.id for pending in delivered):
+            self.sequence += 1
+            name = pack_id(number)
+            rows[prefix + name] += pack_int(self.sequence)
+            rows[self._idle_row(rows[prefix + name])] = name
+        replaced = self.rows.exchange_all(rows)
+        self._unindex(value for row, value in replaced.items() if row.startswith(prefix))
+        self.save()
+
+    def acknowledge(self, numbers: Iterable[int]) -> int:
+        """Forget these pending entries; how many there were."""
+        prefix = _PENDING + pack_int(self.number)
+        found = self.rows.take_all([prefix + pack_id(number) for number in numbers])
+        self.rows.remove_all(
+            [
+                # A value begins with the consumer: its length, and as many bytes.
+                _OWNED + value[: 1 + value[0]] + row[len(prefix) :]
+                for row, value in found.items()
+            ]
+        )
+        if self.sequence is not None:
+            self._unindex(found.values())
+        return len(found)
+
+    def _pending_row(self, number: int) -> bytes:
+        return _PENDING + pack_int(self.number) + pack_id(number)
+
+    # ---- The idle index ------------------------------------------------------------------------
+
+    def build_idle_index(self) -> bool:
+        """Give the group its idle index. Returns False if it has one already."""
+        if self.sequence is not None:
+            return False
+        self.sequence = 0
+        self.deliver([*self.pending()], ())
+        return True
+
+    def by_idle_time(self) -> Iterator[tuple[int, int]]:
+        """The id and delivery time of each entry in the idle index, the longest idle first."""
+        for row, name in self.rows.pairs(*_range(_IDLE, self.number)):
+            _, time, _ = unpack_ints(row[len(_IDLE) :])
+            yield unpack_id(name), self._unix_ms(time)
+
+    def stop_offering(self, numbers: Iterable[int]) -> None:
+        """Take pending entries out of the idle index, because the stream has them no longer."""
+        self._unindex(self.rows.get_all(map(self._pending_row, numbers)).values())
+
+    def _unindex(self, values: Iterable[bytes]) -> None:
+        self.rows.remove_all([*map(self._idle_row, values)])
+
+    def _idle_row(self, value: bytes) -> bytes:
+        """The name of the ``t`` row for the value of a ``p`` row."""
+        _, time, _, *sequence = unpack_ints(value)
+        return _IDLE + b"".join(map(pack_int, (self.number, time, *sequence)))
+
+    # ---- Times ---------------------------------------------------------------------------------
+
+    def _pack_time(self, unix_ms: int) -> bytes:
+        if not self.moment.keeps_idle_times:
+            return pack_int(unix_ms)
+        return pack_int(_CLUSTER_TIME + unix_ms - self.moment.clock_offset_ms)
+
+    def _unix_ms(self, time: int) -> int:
+        if time <= _TIME_MAX:
+            return time
+        return min(max(time - _CLUSTER_TIME + self.moment.clock_offset_ms, 0), _TIME_MAX)
+
+
+def _owned_row(pending: Pending) -> bytes:
+    return _OWNED + pack_int(pending.consumer) + pack_id(pending.id)
+
+
+# ---- Groups ------------------------------------------------------------------------------------
+
+
+def create_group(stream: Stream, name: bytes, last_id: int, read_count: int | None) -> Group:
+    """Add a group that is not there yet."""
+    number = _new_number(stream.groups, name)
+    group = Group(stream.groups, stream.moment, name, number, last_id, read_count)
+    group.save()
+    return group
+
+
+def find_group(stream: Stream, name: bytes) -> Group | None:
+    value = stream.groups.get(_GROUP + name)
+    return None if value is None else _group(stream, name, value)
+
+
+def all_groups(stream: Stream) -> list[Group]:
+    """All of them by name."""
+    pairs = stream.groups.pairs(_GROUP, _after(_GROUP))
+    return [_group(stream, name[len(_GROUP) :], value) for name, value in pairs]
+
+
+def _group(stream: Stream, name: bytes, value: bytes) -> Group:
+    number, time, sequence, count, *index = unpack_ints(value)
+    last_id = unpack_id(pack_int(time) + pack_int(sequence))
+    read_count = count - 1 if count else None
+    return Group(stream.groups, stream.moment, name, number, last_id, read_count, *index)
+
+
+def _new_number(rows: BlockMap, name: bytes) -> int:
+    """The next number, which is that of ``name`` from now on."""
+    end = rows.rank(_after(_NUMBER))
+    ((last, _),) = rows.slice(end - 1, end) or [(b"", b"")]
+    number = 1 + (unpack_ints(last[len(_NUMBER) :])[0] if last.startswith(_NUMBER) else 0)
+    rows.put(_NUMBER + pack_int(number), name)
+    return number
+
+
+# ---- How many entries a group has read ---------------------------------------------------------
+
+
+class EntryCounts:
+    """How many entries there ever were up to an id, as far as Redis knows it.
+
+    XDEL leaves gaps in the numbers of entries, and only the last gap is remembered.
+    """
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._added = stream.added_count
+        self._gap_id = 0
+        if stream.last_deleted_id and self._first_id is not None:
+            has_gap = self._first_id <= stream.last_deleted_id
+            self._gap_id = stream.last_deleted_id if has_gap else 0
+
+    @cached_property
+    def _first_id(self) -> int | None:
+        first = self._stream.first()
+        return first[0] if first else None
+
+    def _up_to(self, number: int) -> int | None:
+        """None: unknown."""
+        if not self._added:
+            return 0
+        last_id = self._stream.last_id
+        if number == last_id or (self._first_id is None and number < last_id):
+            return self._added
+        if self._first_id is None or self._gap_id or number > self._first_id:
+            return None
+        return self._stream.gone_count + (number == self._first_id)
+
+    def advance(self, group: Group, number: int) -> None:
+        """The group is given the next entry."""
+        if group.read_count is not None and number > self._gap_id:
+            group.read_count += 1
+        elif self._added:
+            group.read_count = self._up_to(number)
+        group.last_id = number
+
+    def lag(self, group: Group) -> int | None:
+        """How many entries the group has yet to read; None: unknown."""
+        count = group.read_count
+        if not self._added or count is None or 0 < self._gap_id >= group.last_id:
+            count = self._up_to(group.last_id)
+        return None if count is None else self._added - count
+
+
+# ---- Rows --------------------------------------------------------------------------------------
+
+
+def _after(kind: bytes) -> bytes:
+    """Where the rows of this kind end."""
+    return bytes((kind[0] + 1,))
+
+
+def _range(kind: bytes, number: int) -> tuple[bytes, bytes]:
+    """Where the rows of a group or consumer begin and end."""
+    return kind + pack_int(number), kind + pack_int(number + 1)
+
+
+def _count(rows: BlockMap, kind: bytes, number: int) -> int:
+    return rows.count_between(*_range(kind, number))
+
+
+def _delete(rows: BlockMap, kind: bytes, number: int) -> None:
+    start, stop = _range(kind, number)
+    rows.delete(rows.rank(start), rows.rank(stop))

@@ -1,0 +1,124 @@
+"""The entries of a stream, in blocks.
+
+    FF id FE layout FE value FE value ...           stands in a block, in the order of ids
+
+Most entries have the same field names as others. So a stream keeps the names of a few *layouts*, and an
+entry says which one it has. The layout of any other entry is empty, and names and values take turns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+
+from kvstore.data.engine.block_layout import (
+    BLOCK_BYTES_MAX,
+    FILL_FACTOR,
+    LAYOUTS_BYTES_MAX,
+    LAYOUTS_MAX,
+)
+from kvstore.data.engine.block_map import VALUE, BlockMap
+from kvstore.data.engine.blocks import ELEMENT, Blocks
+from kvstore.data.engine.collection import ESCAPE, escape, unescape
+from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
+
+Entry = tuple[int, list[bytes]]  # its id; names and values in turns
+
+
+class Entries(BlockMap):
+    """Entries by their ids. New ones come at the end."""
+
+    _fill_factor = FILL_FACTOR
+
+    def __init__(self, blocks: Blocks, part: bytes = b"", layouts: bytes = b"") -> None:
+        super().__init__(blocks, part)
+        self.layouts = layouts  # to keep beside ``part``
+        self._last_id = 0  # of the last entry, once it is known, while there are any
+
+    def append(self, number: int, words: Sequence[bytes]) -> None:
+        """Add an entry. Its id is higher than all others."""
+        if not len(self):
+            self.layouts = b""
+        layout, self.layouts = _layout(self.layouts, tuple(words[::2]))
+        texts = (layout, *words[1::2]) if layout else (layout, *words)
+        element = VALUE.join([escape(pack_id(number)), *map(escape, texts)])
+        at, block = self._last()
+        self._write(at, block + ELEMENT + element, 1)
+        self._last_id = number
+
+    def _last(self) -> tuple[int, bytes]:
+        """The last block, and where it is."""
+        at = 0 if self._directory is None else len(self._directory.keys) - 1
+        return at, self._block(at)
+
+    def last_id(self) -> int:
+        """The id of the last entry; 0 if there is none."""
+        if self._last_id and len(self):
+            return self._last_id
+        _, block = self._last()
+        start = block.rfind(ELEMENT) + 1
+        name = unescape(block[start : block.index(VALUE, start)]) if start else b""
+        self._last_id = unpack_id(name) if name else 0
+        return self._last_id
+
+    def between(self, first: int, last: int, *, latest_first: bool = False) -> Iterator[Entry]:
+        """The entries from one id to another. Change nothing until you have them."""
+        layouts = [
+            [*map(unescape, layout.split(VALUE))] for layout in self.layouts.split(ELEMENT)[1:]
+        ]
+        stop = pack_id(last) + b"\0"
+        for element in self._between(pack_id(first), stop, is_reversed=latest_first):
+            name, layout, *words = element.split(VALUE)
+            if ESCAPE in element:
+                name, words = unescape(name), [*map(unescape, words)]
+            if layout:
+                names = layouts[layout[0] - 1]
+                words = [word for pair in zip(names, words, strict=True) for word in pair]
+            yield unpack_id(name), words
+
+    def find(self, number: int) -> Entry | None:
+        return next(self.between(number, number), None)
+
+    def after(self, number: int) -> Iterator[Entry]:
+        """The entries with a higher id."""
+        return self.between(number + 1, ID_MAX) if number < ID_MAX else iter(())
+
+    def count_before(self, number: int) -> int:
+        """How many entries have a lower id."""
+        return self.rank(pack_id(number))
+
+    def discard(self, numbers: Iterable[int]) -> list[int]:
+        """Remove entries; the ids of those that were there."""
+        self._last_id = 0
+        return [*map(unpack_id, self.take_all(map(pack_id, numbers)))]
+
+    @property
+    def are_long(self) -> bool:
+        """Whether the first entry has a block of its own."""
+        return not self.is_whole and len(self._block(0)) > BLOCK_BYTES_MAX
+
+    def _sorted(self, block: bytes) -> list[bytes]:
+        return block.split(ELEMENT)[1:]  # they have come in order
+
+
+def _layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
+    """The number of the layout with these names, as one byte, and all layouts.
+
+    The number is empty if there is no room for the layout.
+    """
+    if sum(map(len, names)) > LAYOUTS_BYTES_MAX:
+        return b"", layouts
+    return _short_layout(layouts, names)
+
+
+@lru_cache(maxsize=1000)
+def _short_layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
+    layout = VALUE.join(map(escape, names))
+    known = layouts.split(ELEMENT)[1:]
+    if layout not in known:
+        more = layouts + ELEMENT + layout
+        if len(known) == LAYOUTS_MAX or len(more) > LAYOUTS_BYTES_MAX:
+            return b"", layouts
+        known.append(layout)
+        layouts = more
+    return b"%c" % (known.index(layout) + 1), layouts

@@ -1,0 +1,618 @@
+"""The commands on the consumer groups of streams."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import cache
+from itertools import islice
+from typing import Final
+
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.stream.consumer_groups import (
+    NO_CONSUMER,
+    EntryCounts,
+    Group,
+    Pending,
+    create_group,
+    find_group,
+)
+from kvstore.data.stream.entries import Entry
+from kvstore.data.stream.ids import (
+    ID_MAX,
+    format_id,
+    parse_id,
+    parse_id_or_end,
+    parse_range,
+    parse_start,
+)
+from kvstore.data.stream.stream_commands import (
+    ReadOptions,
+    as_reply,
+    block_ms,
+    level_of_xreadgroup,
+    parse_xread,
+    streams_of,
+)
+from kvstore.data.stream.stream_state import Stream
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import (
+    INT64_MAX,
+    parse_int,
+    parse_subcommand,
+    printable,
+    syntax_error,
+    wrong_subcommand,
+)
+from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply, SimpleString
+from kvstore.version import STREAM_CLAIMS_LEVEL
+
+commands: Final = Commands("stream", level=6)
+
+
+class NoGroupError(BadRequestError):
+    """There is no such consumer group."""
+
+    resp_code = "NOGROUP"
+
+
+def no_group(argv: Argv) -> NoGroupError:
+    """The error for an XGROUP or XINFO that names a group which the stream does not have."""
+    return NoGroupError(
+        f"No such consumer group '{printable(argv[3])}' for key name '{printable(argv[2])}'"
+    )
+
+
+class GroupExistsError(BadRequestError):
+    """There is a consumer group with this name."""
+
+    resp_code = "BUSYGROUP"
+
+    def __init__(self) -> None:
+        super().__init__("Consumer Group name already exists")
+
+
+def open_group(keys: Keyspace, key: bytes, name: bytes, where: str = "") -> tuple[Stream, Group]:
+    """A stream and its group. Raises WrongTypeError and NoGroupError."""
+    stream = Stream(keys, key)
+    group = find_group(stream, name)
+    if group is None:
+        raise NoGroupError(
+            f"No such key '{printable(key)}' or consumer group '{printable(name)}'{where}"
+        )
+    return stream, group
+
+
+# ---- Groups ------------------------------------------------------------------------------------
+
+_XGROUP_ARITIES: Final = {
+    b"CREATE": -5,
+    b"SETID": -5,
+    b"DESTROY": 4,
+    b"CREATECONSUMER": 5,
+    b"DELCONSUMER": 5,
+    b"HELP": 2,
+}
+_XGROUP_HELP: Final = (
+    "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]",
+    "    Creates a group that reads the entries after an id. $ is the last id.",
+    "CREATECONSUMER <key> <group> <consumer>",
+    "    Creates a consumer, as its first XREADGROUP does.",
+    "DELCONSUMER <key> <group> <consumer>",
+    "    Deletes a consumer. Returns how many pending entries it had.",
+    "DESTROY <key> <group>",
+    "    Deletes a group.",
+    "SETID <key> <group> <id|$> [ENTRIESREAD <count>]",
+    "    Makes a group continue after another id.",
+    "HELP",
+    "    Print this help.",
+)
+
+
+@dataclass(slots=True)
+class XgroupOptions:
+    """What XGROUP CREATE and SETID set, and the subcommand of all others."""
+
+    subcommand: bytes
+    last_id: int | None = None  # None: that of the stream
+    read_count: int | None = None
+    makes_stream: bool = False
+
+
+def parse_xgroup(argv: Argv) -> XgroupOptions:
+    """Raises BadRequestError."""
+    options = XgroupOptions(parse_subcommand(argv, _XGROUP_ARITIES))
+    if options.subcommand not in {b"CREATE", b"SETID"}:
+        return options
+    rest = iter(argv[5:])
+    for word in rest:
+        option = word.upper()
+        value = next(rest, None) if option == b"ENTRIESREAD" else None
+        if value is not None:
+            count = parse_int(value)
+            if count < -1:
+                raise BadRequestError("value for ENTRIESREAD must be positive or -1")
+            options.read_count = None if count == -1 else count
+        elif option == b"MKSTREAM" and options.subcommand == b"CREATE":
+            options.makes_stream = True
+        else:
+            raise wrong_subcommand(argv)
+    if len(argv) > 8:
+        raise wrong_subcommand(argv)
+    if argv[4] != b"$":
+        parse = parse_id if options.subcommand == b"CREATE" else parse_id_or_end
+        options.last_id = parse(argv[4])
+    return options
+
+
+@commands.write(
+    "XGROUP subcommand [key [argument ...]]",
+    "5.0.0: RW update",
+    parse_xgroup,
+    subcommands="CREATE CREATECONSUMER DELCONSUMER DESTROY HELP SETID",
+)
+def xgroup(keys: Keyspace, argv: Argv, options: XgroupOptions) -> Reply:
+    """Manages the consumer groups of a stream: CREATE, SETID, DESTROY, CREATECONSUMER or DELCONSUMER."""
+    if options.subcommand == b"HELP":
+        return [*map(SimpleString, _XGROUP_HELP)]
+    stream = Stream(keys, argv[2])
+    if not stream.exists and not options.makes_stream:
+        raise BadRequestError(
+            "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to "
+            "use the MKSTREAM option to create an empty stream automatically."
+        )
+    group = find_group(stream, argv[3])
+    if options.subcommand == b"CREATE":
+        if group is not None:
+            raise GroupExistsError
+        last_id = stream.last_id if options.last_id is None else options.last_id
+        create_group(stream, argv[3], last_id, options.read_count)
+        stream.save("xgroup-create")
+        return OK
+    if group is not None:
+        return _CHANGES[options.subcommand](stream, group, argv, options)
+    if options.subcommand == b"DESTROY":
+        return 0
+    raise no_group(argv)
+
+
+def _set_id(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) -> Reply:
+    group.last_id = stream.last_id if options.last_id is None else options.last_id
+    group.read_count = options.read_count
+    group.save()
+    stream.save("xgroup-setid")
+    return OK
+
+
+def _destroy(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) -> Reply:
+    group.destroy()
+    stream.save("xgroup-destroy")
+    return 1
+
+
+def _create_consumer(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) -> Reply:
+    if group.consumer(argv[4]) is not None:
+        return 0
+    group.see(argv[4], stream.now_ms)
+    stream.save("xgroup-createconsumer")
+    return 1
+
+
+def _delete_consumer(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) -> Reply:
+    consumer = group.consumer(argv[4])
+    if consumer is None:
+        return 0
+    count = group.remove_consumer(consumer)
+    stream.save("xgroup-delconsumer")
+    return count
+
+
+_CHANGES: Final[Mapping[bytes, Callable[[Stream, Group, Argv, XgroupOptions], Reply]]] = {
+    b"SETID": _set_id,
+    b"DESTROY": _destroy,
+    b"CREATECONSUMER": _create_consumer,
+    b"DELCONSUMER": _delete_consumer,
+}
+
+
+def _see(stream: Stream, group: Group, name: bytes) -> tuple[int, str]:
+    """The number of a consumer that does something now, and the event if it is new."""
+    number, is_new = group.see(name, stream.now_ms)
+    return number, "xgroup-createconsumer" if is_new else ""
+
+
+# ---- Reading as a consumer ---------------------------------------------------------------------
+
+
+def parse_xreadgroup(argv: Argv) -> ReadOptions:
+    """Raises BadRequestError."""
+    options = parse_xread(argv)
+    for _, text in options.streams:
+        _parse_after(text)
+    return options
+
+
+def _parse_after(text: bytes) -> int:
+    """The id after which a consumer reads its own entries; ID_MAX if it wants new ones."""
+    if text == b"$":
+        raise BadRequestError(
+            "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of "
+            "this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID "
+            "would just return an empty result set."
+        )
+    return ID_MAX if text == b">" else parse_id(text)
+
+
+@commands.write(
+    "XREADGROUP GROUP group consumer [COUNT count] [BLOCK timeout-ms] [CLAIM idle-ms] [NOACK] "
+    "STREAMS key [key ...] id [id ...]",
+    "5.0.0 frees: RO access",
+    parse_xreadgroup,
+    more_keys=streams_of,
+    wait_ms=block_ms,
+    level_of=level_of_xreadgroup,
+)
+def xreadgroup(keys: Keyspace, options: ReadOptions) -> Reply:
+    """Returns entries for a consumer of a group. The id > asks for new ones, and with CLAIM for idle ones too.
+
+    It does not wait, as within MULTI.
+    """
+    assert options.group is not None
+    where = " in XREADGROUP with GROUP option"
+    opened = {key: open_group(keys, key, options.group, where) for key, _ in options.streams}
+    found = MapReply()
+    for key, text in options.streams:  # a key may come again
+        stream, group = opened[key]
+        number = _parse_after(text)
+        if number < ID_MAX:
+            found.append((key, _read_own(stream, group, options, number)))
+        elif options.claim_ms is not None:
+            if claimed := _read_with_claim(stream, group, options, options.claim_ms):
+                found.append((key, claimed))
+        elif entries := [*islice(stream.entries.after(group.last_id), options.count)]:
+            _read_new(stream, group, options, entries)
+            found.append((key, as_reply(entries)))
+    return found or NULL_ARRAY
+
+
+def _read_new(stream: Stream, group: Group, options: ReadOptions, entries: Iterable[Entry]) -> None:
+    """Give new entries to a consumer."""
+    consumer, event = _see(stream, group, options.consumer)
+    counts = EntryCounts(stream)
+    numbers = [number for number, _ in entries]
+    for number in numbers:
+        counts.advance(group, number)
+    group.save()
+    if not options.acknowledges:
+        delivered = [Pending(number, consumer, stream.now_ms, 1) for number in numbers]
+        group.deliver(delivered, group.find_all(numbers))  # XGROUP SETID may have gone back
+    stream.save(event)
+
+
+def _read_with_claim(
+    stream: Stream, group: Group, options: ReadOptions, idle_ms_min: int
+) -> list[Reply]:
+    """Give idle pending entries to a consumer, then new ones. Each has its idle time and delivery count."""
+    is_indexed_now = group.build_idle_index()
+    entries: dict[int, Entry] = {}
+    deleted = []
+    for number, delivered_ms in group.by_idle_time():
+        if len(entries) == options.count or max(stream.now_ms - delivered_ms, 0) < idle_ms_min:
+            break
+        if entry := stream.entries.find(number):
+            entries[number] = entry
+        else:
+            deleted.append(number)
+    group.stop_offering(deleted)  # as in Redis, they stay pending
+    pending = {each.id: each for each in group.find_all(entries)}
+    former = [pending[number] for number in entries]
+    event = ""
+    if former:
+        consumer, event = _see(stream, group, options.consumer)
+        claimed = [
+            Pending(each.id, consumer, stream.now_ms, _next_count(stream, each)) for each in former
+        ]
+        group.deliver(claimed, former)
+    if former or deleted or is_indexed_now:
+        stream.save(event)
+    count = options.count and options.count - len(former)
+    if new := [*islice(stream.entries.after(group.last_id), count)]:
+        _read_new(stream, group, options, new)
+    found: list[Reply] = [
+        [format_id(number), entries[number][1], max(stream.now_ms - delivered_ms, 0), deliveries]
+        for number, _, delivered_ms, deliveries in former
+    ]
+    for number, words in new:
+        found.append([format_id(number), words, 0, 0])
+    return found
+
+
+def _next_count(stream: Stream, pending: Pending) -> int:
+    """The delivery count of an entry that is delivered again. XNACK FATAL has set the highest."""
+    is_highest = pending.deliveries == INT64_MAX and stream.moment.level >= STREAM_CLAIMS_LEVEL
+    return pending.deliveries + (not is_highest)
+
+
+def _read_own(stream: Stream, group: Group, options: ReadOptions, after: int) -> list[Reply]:
+    """The pending entries of a consumer, which are delivered once more."""
+    consumer, event = _see(stream, group, options.consumer)
+    owned = [*islice(group.owned(consumer, after + 1), options.count)]
+    entries = [(pending, stream.entries.find(pending.id)) for pending in owned]
+    again = [
+        pending._replace(delivered_ms=stream.now_ms, deliveries=_next_count(stream, pending))
+        for pending, entry in entries
+        if entry
+    ]
+    group.deliver(again, ())
+    stream.save(event)
+    return [
+        [format_id(pending.id), entry[1] if entry else NULL_ARRAY] for pending, entry in entries
+    ]
+
+
+# ---- Pending entries ---------------------------------------------------------------------------
+
+
+def parse_xack(argv: Argv) -> list[int]:
+    """The ids that XACK names. Raises BadRequestError."""
+    return [*map(parse_id, argv[3:])]
+
+
+@commands.write("XACK key group id [id ...]", "5.0.0 fast frees numbers: RW update", parse_xack)
+def xack(keys: Keyspace, key: bytes, group: bytes, numbers: list[int]) -> Reply:
+    """Marks entries as processed by a group. Returns how many."""
+    stream = Stream(keys, key)
+    found = find_group(stream, group)
+    count = found.acknowledge(numbers) if found else 0
+    if count:
+        stream.save("")
+    return count
+
+
+@commands.read("XPENDING key group [[IDLE idle-ms] start end count [consumer]]", "5.0.0")
+def xpending(keys: Keyspace, argv: Argv) -> Reply:
+    """Shows the entries that were delivered to a group's consumers, and not acknowledged yet."""
+    if len(argv) == 3:
+        return _summary(open_group(keys, argv[1], argv[2])[1])
+    if not 6 <= len(argv) <= 9:
+        raise syntax_error()
+    rest, idle_ms = argv[3:], 0
+    if rest[0].upper() == b"IDLE":
+        idle_ms = parse_int(rest[1])
+        if len(argv) < 8:
+            raise syntax_error()
+        rest = rest[2:]
+    count = max(parse_int(rest[2]), 0)
+    first, last = parse_range(rest[0], rest[1])
+    stream, group = open_group(keys, argv[1], argv[2])
+    found = group.pending(first, last)
+    if len(rest) > 3:
+        consumer = group.consumer(rest[3])
+        if consumer is None:
+            return []
+        found = group.owned(consumer.number, first, last)
+    now_ms, name_of = stream.now_ms, cache(group.name_of)
+    old = (
+        each
+        for each in found
+        if not idle_ms or each.consumer == NO_CONSUMER or now_ms - each.delivered_ms >= idle_ms
+    )
+    return [
+        [
+            format_id(each.id),
+            name_of(each.consumer),
+            -1 if each.consumer == NO_CONSUMER else max(now_ms - each.delivered_ms, 0),
+            each.deliveries,
+        ]
+        for each in islice(old, count)
+    ]
+
+
+def _summary(group: Group) -> list[Reply]:
+    count = group.pending_count
+    if not count:
+        return [0, None, None, NULL_ARRAY]
+    counts = [(each.name, group.owned_count(each.number)) for each in group.consumers()]
+    return [
+        count,
+        *map(format_id, group.pending_ends()),
+        [[name, b"%d" % owned] for name, owned in counts if owned],
+    ]
+
+
+# ---- Claiming ----------------------------------------------------------------------------------
+
+# XAUTOCLAIM takes so many entries without COUNT, and looks at so many for each that it may take.
+_CLAIMED_MAX: Final = 100
+_LOOKED_AT: Final = 10
+_COUNT_MAX: Final = INT64_MAX // 16
+
+
+@dataclass(slots=True)
+class ClaimOptions:
+    """Which pending entries a consumer takes over, and what is noted of them."""
+
+    idle_ms_min: int
+    delivered_ms: int | None = None  # TIME
+    idle_ms: int | None = None  # IDLE
+    deliveries: int | None = None  # RETRYCOUNT; None: one more than before
+    last_id: int = 0
+    is_forced: bool = False
+    ids_alone: bool = False  # JUSTID
+
+    def moment_ms(self, now_ms: int) -> int:
+        """When the entries count as delivered."""
+        delivered_ms = self.delivered_ms
+        if self.idle_ms is not None:
+            delivered_ms = now_ms - self.idle_ms
+        return now_ms if delivered_ms is None or not 0 <= delivered_ms <= now_ms else delivered_ms
+
+
+def parse_xclaim(argv: Argv) -> tuple[list[int], ClaimOptions]:
+    """The ids that XCLAIM names, and its options. Raises BadRequestError."""
+    options = ClaimOptions(_parse_claim_int("min-idle-time", argv[4]))
+    numbers, at = [], 5
+    while at < len(argv) and (number := _id_or_none(argv[at])) is not None:
+        numbers.append(number)
+        at += 1
+    while at < len(argv):
+        at += _parse_claim_option(argv, at, options)
+    return numbers, options
+
+
+def _id_or_none(text: bytes) -> int | None:
+    try:
+        return parse_id(text)
+    except BadRequestError:
+        return None
+
+
+def _parse_claim_int(what: str, text: bytes, command: str = "XCLAIM") -> int:
+    return parse_int(text, f"Invalid {what} argument for {command}")
+
+
+def _parse_claim_option(argv: Argv, at: int, options: ClaimOptions) -> int:
+    """Take over the option that begins there; how many words it has. Raises BadRequestError."""
+    option, values = argv[at].upper(), argv[at + 1 : at + 2]
+    if option == b"FORCE":
+        options.is_forced = True
+        return 1
+    if option == b"JUSTID":
+        options.ids_alone = True
+        return 1
+    if not values or option not in {b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID"}:
+        raise BadRequestError(f"Unrecognized XCLAIM option '{printable(argv[at])}'")
+    if option == b"LASTID":
+        options.last_id = parse_id(values[0])
+        return 2
+    number = _parse_claim_int(f"{option.decode()} option", values[0])
+    if option == b"RETRYCOUNT":
+        options.deliveries = number if number >= 0 else None
+    else:
+        options.idle_ms = number if option == b"IDLE" else None
+        options.delivered_ms = number if option == b"TIME" else None
+    return 2
+
+
+@commands.write(
+    "XCLAIM key group consumer idle-ms id [id ...] [IDLE idle-ms] [TIME unix-milliseconds] "
+    "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]",
+    "5.0.0 fast frees: RW update",
+    parse_xclaim,
+)
+def xclaim(
+    keys: Keyspace, key: bytes, group: bytes, consumer: bytes, asked: tuple[list[int], ClaimOptions]
+) -> Reply:
+    """Assigns pending entries to another consumer."""
+    numbers, options = asked
+    stream, found = open_group(keys, key, group)
+    claim = _Claim(stream, found, options)
+    for number in numbers:
+        claim.add(number, found.find(number))
+    if options.last_id > found.last_id:
+        found.last_id = options.last_id
+        found.save()
+        claim.is_change = True
+    return claim.take(consumer)
+
+
+class _Claim:
+    """Pending entries that are about to have another consumer."""
+
+    def __init__(self, stream: Stream, group: Group, options: ClaimOptions) -> None:
+        self.is_change = False
+        self.gone: list[int] = []  # entries that the stream has no longer
+        self._taken: list[tuple[Pending, Entry]] = []
+        self._stream, self._group, self._options = stream, group, options
+
+    def __len__(self) -> int:
+        return len(self._taken) + len(self.gone)
+
+    def add(self, number: int, pending: Pending | None) -> None:
+        """Claim an entry if it is there, and was pending for long enough."""
+        idle_ms_min, now_ms = self._options.idle_ms_min, self._stream.now_ms
+        if pending is None and not self._options.is_forced:
+            return
+        entry = self._stream.entries.find(number)
+        if entry is None:
+            if pending is not None:
+                self.gone.append(number)
+        elif pending is None:
+            self._taken.append((Pending(number, NO_CONSUMER, 0, 1), entry))
+        elif idle_ms_min <= 0 or now_ms - pending.delivered_ms >= idle_ms_min:
+            self._taken.append((pending, entry))
+
+    def take(self, name: bytes) -> list[Reply]:
+        """Give the entries to this consumer; what XCLAIM answers."""
+        options, event = self._options, ""
+        if self._taken:
+            consumer, event = _see(self._stream, self._group, name)
+            delivered_ms = options.moment_ms(self._stream.now_ms)
+            former = [pending for pending, _ in self._taken]
+            taken = [
+                Pending(
+                    pending.id,
+                    consumer,
+                    delivered_ms,
+                    (
+                        pending.deliveries
+                        if options.ids_alone
+                        else _next_count(self._stream, pending)
+                    )
+                    if options.deliveries is None
+                    else options.deliveries,
+                )
+                for pending in former
+            ]
+            self._group.deliver(taken, former)
+        self._group.acknowledge(self.gone)
+        if self or self.is_change:
+            self._stream.save(event)
+        if options.ids_alone:
+            return [format_id(number) for _, (number, _) in self._taken]
+        return as_reply(entry for _, entry in self._taken)
+
+
+def parse_xautoclaim(argv: Argv) -> tuple[int, int, ClaimOptions]:
+    """Where XAUTOCLAIM begins, how many entries it takes at most, and its options.
+
+    Raises BadRequestError.
+    """
+    options = ClaimOptions(_parse_claim_int("min-idle-time", argv[4], "XAUTOCLAIM"))
+    start, count = parse_start(argv[5]), _CLAIMED_MAX
+    words = iter(argv[6:])
+    for word in words:
+        option = word.upper()
+        value = next(words, None) if option == b"COUNT" else None
+        if value is not None:
+            count = parse_int(value, "COUNT must be > 0")
+            if not 0 < count <= _COUNT_MAX:
+                raise BadRequestError("COUNT must be > 0")
+        elif option == b"JUSTID":
+            options.ids_alone = True
+        else:
+            raise syntax_error()
+    return start, count, options
+
+
+@commands.write(
+    "XAUTOCLAIM key group consumer idle-ms start [COUNT count] [JUSTID]",
+    "6.2.0 fast frees: RW delete",
+    parse_xautoclaim,
+)
+def xautoclaim(
+    keys: Keyspace, key: bytes, group: bytes, consumer: bytes, asked: tuple[int, int, ClaimOptions]
+) -> Reply:
+    """Assigns entries that have been pending for long to another consumer."""
+    start, count, options = asked
+    stream, found = open_group(keys, key, group)
+    claim = _Claim(stream, found, options)
+    pending = found.pending(start)
+    for each in islice(pending, count * _LOOKED_AT):
+        claim.add(each.id, each)
+        if len(claim) == count:
+            break
+    rest = next(pending, None)
+    return [format_id(rest.id if rest else 0), claim.take(consumer), [*map(format_id, claim.gone)]]

@@ -1,0 +1,51 @@
+"""What deleting a stream entry does about the consumer groups that still refer to it.
+
+A group refers to an entry that is pending there, or that it has not read yet. The policies are Redis':
+KEEPREF deletes the entry and leaves it pending, DELREF removes it from all groups too, and ACKED deletes
+it only if no group refers to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from kvstore.data.stream.consumer_groups import all_groups
+from kvstore.data.stream.ids import ID_MAX
+from kvstore.data.stream.stream_state import Stream
+
+POLICIES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
+_BATCH_MAX: Final = 1024  # entries that are looked up together
+
+
+class References:
+    """The references of all groups of a stream, while a command works on it."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._groups = all_groups(stream)
+        # All groups have read the entries up to this id.
+        self._read_id = min((group.last_id for group in self._groups), default=ID_MAX)
+
+    def among(self, numbers: Sequence[int]) -> set[int]:
+        """Those of these ids to which a group refers."""
+        pending = {each.id for group in self._groups for each in group.find_all(numbers)}
+        return pending.union(number for number in numbers if number > self._read_id)
+
+    def acknowledged(self, last_id: int, limit: int | None) -> Iterator[int]:
+        """The ids of the entries up to ``last_id`` to which no group refers, the oldest first.
+
+        Only the first ``limit`` entries of the stream are examined.
+        """
+        entries = islice(self._stream.entries.between(0, min(last_id, self._read_id)), limit)
+        size = 1
+        while numbers := [number for number, _ in islice(entries, size)]:
+            referenced = self.among(numbers)
+            yield from (number for number in numbers if number not in referenced)
+            size = min(2 * size, _BATCH_MAX)
+
+    def remove(self, numbers: Iterable[int]) -> int:
+        """Acknowledge these ids in all groups. Returns how many pending entries that removed."""
+        numbers = [*numbers]
+        return sum(group.acknowledge(numbers) for group in self._groups)

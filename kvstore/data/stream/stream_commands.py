@@ -1,0 +1,496 @@
+"""The commands on streams, but for those on their consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.stream.entries import Entry
+from kvstore.data.stream.group_references import POLICIES, References
+from kvstore.data.stream.ids import (
+    ID_MAX,
+    first_id_at,
+    format_id,
+    parse_id,
+    parse_range,
+    time_of,
+)
+from kvstore.data.stream.stream_state import NODE_ENTRIES, Stream
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import (
+    options_of,
+    parse_int,
+    parse_timeout_ms,
+    syntax_error,
+    wrong_arity,
+)
+from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
+from kvstore.version import BLOCKS_LEVEL, STREAM_CLAIMS_LEVEL
+
+commands: Final = Commands("stream", level=6)
+
+# Approximate trimming removes NODE_ENTRIES at a time, and at most this many entries.
+_TRIMMED_MAX: Final = 100 * NODE_ENTRIES
+
+
+def as_reply(entries: Iterable[Entry]) -> list[Reply]:
+    return [[format_id(number), words] for number, words in entries]
+
+
+# ---- Adding ------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class Trimming:
+    """Which of the oldest entries have to go."""
+
+    count_max: int | None = None  # MAXLEN: all but so many
+    first_id: int | None = None  # MINID: all before this one
+    is_approximate: bool = False
+    limit: int | None = None  # how many entries go at most; 0: all
+    policy: bytes | None = None  # one of POLICIES
+
+    @property
+    def is_given(self) -> bool:
+        return self.count_max is not None or self.first_id is not None
+
+    @property
+    def examined_max(self) -> int | None:
+        """How many entries one command may examine, and so remove; None: all."""
+        if not self.is_approximate:
+            return None
+        return _TRIMMED_MAX if self.limit is None else self.limit or None
+
+    @property
+    def level(self) -> int:
+        """The level at which all members know these options."""
+        return BLOCKS_LEVEL if self.policy is None else STREAM_CLAIMS_LEVEL
+
+
+@dataclass(slots=True)
+class XaddOptions:
+    """What XADD says before the fields."""
+
+    trimming: Trimming
+    only_if_exists: bool = False  # NOMKSTREAM
+    id_at: int = 2  # where the id stands
+
+
+_WITHOUT_OPTIONS: Final = XaddOptions(Trimming())
+
+
+def parse_xadd(argv: Argv) -> XaddOptions:
+    """Raises BadRequestError."""
+    if argv[2] == b"*" and len(argv) % 2 and len(argv) > 4:  # as most often
+        return _WITHOUT_OPTIONS
+    options = XaddOptions(Trimming())
+    at = 2
+    while at < len(argv) and argv[at] != b"*":
+        if used := _parse_trimming(argv, at, options.trimming):
+            at += used
+        elif argv[at].upper() == b"NOMKSTREAM":
+            options.only_if_exists = True
+            at += 1
+        else:
+            _parse_new_id(argv[at])
+            break
+    _check_trimming(options.trimming)
+    options.id_at = at
+    if len(argv) < at + 3 or (len(argv) - at) % 2 == 0:
+        raise wrong_arity("xadd")
+    if argv[at] != b"*" and _parse_new_id(argv[at]) == (0, False):
+        raise BadRequestError("The ID specified in XADD must be greater than 0-0")
+    return options
+
+
+def _parse_new_id(text: bytes) -> tuple[int, bool]:
+    """An id, and whether only its time is given: ``5-*``."""
+    has_any_number = text.endswith(b"-*") and text.count(b"-") == 1
+    return parse_id(text[:-2] if has_any_number else text), has_any_number
+
+
+@commands.write(
+    "XADD key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [<MAXLEN|MINID> <[=] threshold|~ threshold "
+    "[LIMIT limit]>] id field value [field value ...]",
+    "5.0.0 fast numbers: RW update",
+    parse_xadd,
+    level_of=lambda argv: parse_xadd(argv).trimming.level,
+)
+def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
+    """Adds an entry to a stream. Returns its id. With the id *, the store chooses one."""
+    stream = Stream(keys, key)
+    if options.only_if_exists and not stream.exists:
+        return None
+    number = _new_id(stream, argv[options.id_at])
+    stream.entries.append(number, argv[options.id_at + 1 :])
+    stream.last_id = number
+    is_trimmed = options.trimming.is_given and _trim(keys, stream, options.trimming)
+    stream.save("xadd")
+    if is_trimmed:
+        keys.tell("xtrim", key)
+    return format_id(number)
+
+
+def _new_id(stream: Stream, text: bytes) -> int:
+    """Raises BadRequestError if the id would not be the highest one."""
+    last_id = stream.last_id
+    if last_id == ID_MAX:
+        raise BadRequestError(
+            "The stream has exhausted the last possible ID, unable to add more items"
+        )
+    if text == b"*":
+        return max(first_id_at(stream.now_ms), last_id + 1)
+    number, has_any_number = _parse_new_id(text)
+    if has_any_number and time_of(last_id + 1) == time_of(number):
+        return last_id + 1
+    if number <= last_id:
+        raise BadRequestError(
+            "The ID specified in XADD is equal or smaller than the target stream top item"
+        )
+    return number
+
+
+# ---- Trimming ----------------------------------------------------------------------------------
+
+
+def _parse_trimming(argv: Argv, at: int, trimming: Trimming) -> int:
+    """Take over an option that begins there; how many words it has. Raises BadRequestError."""
+    option = argv[at].upper()
+    if option in POLICIES and trimming.policy is None:
+        trimming.policy = option
+        return 1
+    words_left = len(argv) - at - 1
+    if not words_left or option not in {b"MAXLEN", b"MINID", b"LIMIT"}:
+        return 0
+    if option == b"LIMIT":
+        trimming.limit = parse_int(argv[at + 1])
+        if trimming.limit < 0:
+            raise BadRequestError("The LIMIT argument must be >= 0.")
+        return 2
+    if trimming.is_given:
+        raise BadRequestError(
+            "syntax error, MAXLEN and MINID options at the same time are not compatible"
+        )
+    has_sign = words_left > 1 and argv[at + 1] in {b"~", b"="}
+    trimming.is_approximate = has_sign and argv[at + 1] == b"~"
+    threshold = argv[at + 1 + has_sign]
+    if option == b"MINID":
+        trimming.first_id = parse_id(threshold)
+    else:
+        trimming.count_max = parse_int(threshold)
+        if trimming.count_max < 0:
+            raise BadRequestError("The MAXLEN argument must be >= 0.")
+    return 2 + has_sign
+
+
+def _check_trimming(trimming: Trimming) -> None:
+    if trimming.limit and not trimming.is_given:
+        raise BadRequestError(
+            "syntax error, LIMIT cannot be used without specifying a trimming strategy"
+        )
+    if trimming.limit is not None and not trimming.is_approximate:
+        raise BadRequestError("syntax error, LIMIT cannot be used without the special ~ option")
+
+
+def _trim(keys: Keyspace, stream: Stream, trimming: Trimming) -> int:
+    """Remove the oldest entries; how many."""
+    entries = stream.entries
+    if trimming.first_id is not None:
+        count = entries.count_before(trimming.first_id)
+    else:
+        count = len(entries) - (trimming.count_max or 0)
+    count = max(min(count, trimming.examined_max or count), 0)
+    if count and trimming.policy in (b"DELREF", b"ACKED"):
+        numbers = _trim_with_policy(stream, trimming, count)
+        keys.changes.note_trimmed(numbers)
+        count = len(numbers)
+    else:
+        count = max(_in_whole_nodes(stream, count), 0) if trimming.is_approximate else count
+        entries.delete(0, count)
+    stream.gone_count += count
+    return count
+
+
+def _trim_with_policy(stream: Stream, trimming: Trimming, count: int) -> list[int]:
+    """Remove up to ``count`` entries under DELREF or ACKED. Returns their ids."""
+    references = References(stream)
+    last_id = ID_MAX if trimming.first_id is None else trimming.first_id - 1
+    if trimming.policy == b"ACKED":
+        numbers = [*islice(references.acknowledged(last_id, trimming.examined_max), count)]
+    else:
+        numbers = [number for number, _ in islice(stream.entries.between(0, last_id), count)]
+        references.remove(numbers)
+    return stream.entries.discard(numbers)
+
+
+def _in_whole_nodes(stream: Stream, count: int) -> int:
+    """So many entries or less, so that most commands have nothing to trim."""
+    entries = stream.entries
+    if count == len(entries) or entries.are_long:
+        return count
+    gone = stream.gone_count
+    return (gone + count) // NODE_ENTRIES * NODE_ENTRIES - gone
+
+
+def parse_xtrim(argv: Argv) -> Trimming:
+    """Raises BadRequestError."""
+    trimming = Trimming()
+    at = 2
+    while at < len(argv):
+        used = _parse_trimming(argv, at, trimming)
+        if not used:
+            raise syntax_error()
+        at += used
+    if not trimming.is_given and not trimming.limit:
+        raise BadRequestError("syntax error, XTRIM must be called with a trimming strategy")
+    _check_trimming(trimming)
+    return trimming
+
+
+@commands.write(
+    "XTRIM key MAXLEN|MINID <[=] threshold|~ threshold [LIMIT limit]> [KEEPREF|DELREF|ACKED]",
+    "5.0.0 frees: RW delete",
+    parse_xtrim,
+    level_of=lambda argv: parse_xtrim(argv).level,
+)
+def xtrim(keys: Keyspace, key: bytes, trimming: Trimming) -> Reply:
+    """Removes the oldest entries. Returns how many."""
+    stream = Stream(keys, key)
+    count = _trim(keys, stream, trimming)
+    if count:
+        stream.save("xtrim")
+    return count
+
+
+# ---- Deleting ----------------------------------------------------------------------------------
+
+
+def parse_xdel(argv: Argv) -> list[int]:
+    """The ids that XDEL names. Raises BadRequestError."""
+    return [*map(parse_id, argv[2:])]
+
+
+@commands.write("XDEL key id [id ...]", "5.0.0 fast frees: RW delete", parse_xdel)
+def xdel(keys: Keyspace, key: bytes, numbers: list[int]) -> Reply:
+    """Removes entries. Returns how many existed."""
+    stream = Stream(keys, key)
+    deleted = stream.delete(numbers)
+    if deleted:
+        stream.save("xdel")
+    return len(deleted)
+
+
+# ---- Reading -----------------------------------------------------------------------------------
+
+
+@commands.read("XLEN key", "5.0.0 fast: RO")
+def xlen(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the number of entries."""
+    return len(Stream(keys, key).entries)
+
+
+@commands.read("XRANGE key start end [COUNT count]", "5.0.0")
+@commands.read("XREVRANGE key end start [COUNT count]", "5.0.0")
+def xrange(keys: Keyspace, argv: Argv) -> Reply:
+    """Returns the entries from one id to another. - is the lowest id, + the highest.
+
+    XREVRANGE: Like XRANGE, latest entry first.
+    """
+    latest_first = argv[0].upper() == b"XREVRANGE"
+    first, last = parse_range(*(reversed(argv[2:4]) if latest_first else argv[2:4]))
+    count = None
+    for at in range(4, len(argv), 2):
+        if argv[at].upper() != b"COUNT" or at + 1 == len(argv):
+            raise syntax_error()
+        count = max(parse_int(argv[at + 1]), 0)
+    stream = Stream(keys, argv[1])
+    if count == 0 and stream.exists:
+        return NULL_ARRAY
+    entries = islice(stream.entries.between(first, last, latest_first=latest_first), count)
+    return keys.blocks.reply(_groups(entries, keys.blocks.part_max))
+
+
+def _groups(entries: Iterator[Entry], count_max: int) -> Iterator[Reply]:
+    """The entries for each part of a reply. The last one may be empty."""
+    while len(group := as_reply(islice(entries, count_max))) == count_max:
+        yield group
+    yield group
+
+
+@dataclass(slots=True)
+class ReadOptions:
+    """What XREAD and XREADGROUP say before the streams, and those with an id for each."""
+
+    count: int | None = None
+    group: bytes | None = None
+    consumer: bytes = b""
+    acknowledges: bool = False  # NOACK
+    wait_ms: int | None = None
+    claim_ms: int | None = None  # CLAIM: pending entries that are this idle come first
+    streams: Sequence[tuple[bytes, bytes]] = ()
+
+
+def _read_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
+    widths = {b"COUNT": 1, b"BLOCK": 1, b"CLAIM": 1, b"GROUP": 2, b"STREAMS": len(argv)}
+    return options_of(argv[1:], widths)
+
+
+def level_of_xreadgroup(argv: Argv) -> int:
+    """The level at which all members know the options of an XREADGROUP."""
+    claims = any(option == b"CLAIM" for option, _ in _read_options(argv))
+    return STREAM_CLAIMS_LEVEL if claims else BLOCKS_LEVEL
+
+
+def streams_of(argv: Argv) -> Argv:
+    """The keys of XREAD or XREADGROUP."""
+    rest = next((rest for option, rest in _read_options(argv) if option == b"STREAMS"), ())
+    return rest[: len(rest) // 2]
+
+
+def block_ms(argv: Argv) -> int | None:
+    """How long XREAD or XREADGROUP may wait. The last BLOCK counts. Raises BadRequestError."""
+    blocks = [b"".join(rest) for option, rest in _read_options(argv) if option == b"BLOCK"]
+    return parse_timeout_ms(blocks[-1]) if blocks else None
+
+
+def parse_xread(argv: Argv) -> ReadOptions:
+    """The options of XREAD and XREADGROUP. Raises BadRequestError."""
+    options = ReadOptions()
+    for option, rest in _read_options(argv):
+        _take_read_option(argv, option, rest, options)
+    if not options.streams:
+        raise syntax_error()
+    if _has_group(argv) and options.group is None:
+        raise BadRequestError("Missing GROUP option for XREADGROUP")
+    return options
+
+
+def _has_group(argv: Argv) -> bool:
+    return argv[0].upper() == b"XREADGROUP"
+
+
+def _take_read_option(argv: Argv, option: bytes, rest: Argv, options: ReadOptions) -> None:
+    """Raises BadRequestError."""
+    if option == b"STREAMS" and rest:
+        if len(rest) % 2:
+            raise BadRequestError(
+                "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
+            )
+        middle = len(rest) // 2
+        options.streams = [*zip(rest[:middle], rest[middle:], strict=True)]
+    elif option == b"BLOCK" and rest:
+        options.wait_ms = parse_timeout_ms(rest[0])
+    elif option == b"COUNT" and rest:
+        options.count = max(parse_int(rest[0]), 0) or None
+    elif len(rest) != {b"NOACK": 0, b"CLAIM": 1, b"GROUP": 2}.get(option):
+        raise syntax_error()
+    elif not _has_group(argv):
+        raise BadRequestError(
+            f"The {option.decode()} option is only supported by XREADGROUP. You called XREAD instead."
+        )
+    elif option == b"NOACK":
+        options.acknowledges = True
+    elif option == b"CLAIM":
+        options.claim_ms = parse_int(rest[0], "min-idle-time is not an integer or out of range")
+        if options.claim_ms < 0:
+            raise BadRequestError("min-idle-time must be a positive integer")
+    else:
+        options.group, options.consumer = rest
+
+
+@commands.read(
+    "XREAD [COUNT count] [BLOCK timeout-ms] STREAMS key [key ...] id [id ...]",
+    "5.0.0",
+    parse_xread,
+    more_keys=streams_of,
+    wait_ms=block_ms,
+)
+def xread(keys: Keyspace, options: ReadOptions) -> Reply:
+    """Returns the entries after an id, from several streams.
+
+    It does not wait, as within MULTI.
+    """
+    asked = []
+    for key, text in options.streams:
+        stream = Stream(keys, key)
+        asked.append((key, stream, id_before(stream, text)))
+    found = MapReply()
+    for key, stream, number in asked:
+        entries = as_reply(islice(stream.entries.after(number), options.count))
+        if entries:
+            found.append((key, entries))
+    return found or NULL_ARRAY
+
+
+def id_before(stream: Stream, text: bytes) -> int:
+    """The id after which XREAD begins. Raises BadRequestError."""
+    if text == b"$":
+        return stream.last_id
+    if text == b">":
+        raise BadRequestError(
+            "The > ID can be specified only when calling XREADGROUP using the GROUP <group> "
+            "<consumer> option."
+        )
+    return parse_id(text)
+
+
+# ---- The last id -------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class XsetidOptions:
+    """What XSETID sets. None: nothing."""
+
+    last_id: int
+    added_count: int | None = None
+    last_deleted_id: int = 0
+
+
+def parse_xsetid(argv: Argv) -> XsetidOptions:
+    """Raises BadRequestError."""
+    options = XsetidOptions(parse_id(argv[2]))
+    for at in range(3, len(argv), 2):
+        option = argv[at].upper()
+        if at + 1 == len(argv) or option not in {b"ENTRIESADDED", b"MAXDELETEDID"}:
+            raise syntax_error()
+        if option == b"ENTRIESADDED":
+            options.added_count = parse_int(argv[at + 1])
+            if options.added_count < 0:
+                raise BadRequestError("entries_added must be positive")
+        else:
+            options.last_deleted_id = parse_id(argv[at + 1])
+            if options.last_id < options.last_deleted_id:
+                raise BadRequestError(
+                    "The ID specified in XSETID is smaller than the provided max_deleted_entry_id"
+                )
+    return options
+
+
+@commands.write(
+    "XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]", "5.0.0 fast: RW update", parse_xsetid
+)
+def xsetid(keys: Keyspace, key: bytes, options: XsetidOptions) -> Reply:
+    """Sets the last id of a stream."""
+    stream = Stream(keys, key)
+    if not stream.exists:
+        raise BadRequestError("no such key")
+    last = stream.last()
+    if last is not None:
+        if options.last_id < last[0]:
+            raise BadRequestError(
+                "The ID specified in XSETID is smaller than the target stream top item"
+            )
+        if options.added_count is not None and options.added_count < len(stream.entries):
+            raise BadRequestError(
+                "The entries_added specified in XSETID is smaller than the target stream length"
+            )
+    stream.last_id = options.last_id
+    if options.added_count is not None:
+        stream.added_count = options.added_count
+    stream.last_deleted_id = options.last_deleted_id or stream.last_deleted_id
+    stream.save("xsetid")
+    return OK

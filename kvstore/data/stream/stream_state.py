@@ -1,0 +1,93 @@
+"""The value of a stream key, opened for a command.
+
+A stream is a key even without entries: it remembers its last id. Its value has three parts: a header,
+the entries (``kvstore/data/stream/entries.py``), and the groups (``kvstore/data/stream/consumer_groups.py``). The
+header says only what the entries do not, so an XADD leaves it alone.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.blocks import ELEMENT
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import STREAM
+from kvstore.data.stream.entries import Entries, Entry
+from kvstore.data.stream.ids import ID_MAX
+
+_ID_BYTES: Final = 16
+# XSETID and RESTORE may set the count of all entries to any number of 64 bits, and it goes on from there.
+_COUNT_BYTES: Final = 16
+# It begins with ELEMENT, as any part that is no pointer to blocks.
+_HEADER: Final = struct.Struct(f">c{_ID_BYTES}s{_ID_BYTES}s{_COUNT_BYTES}s")
+
+NODE_ENTRIES: Final = 100  # as many as one of Redis' nodes has
+
+_ENTRY_EVENTS: Final = frozenset(("xadd", "xdel", "xtrim"))
+
+
+class Stream:
+    """A stream, while a command works on it."""
+
+    def __init__(self, keys: Keyspace, key: bytes, parts: Sequence[bytes] | None = None) -> None:
+        """What a key holds, or ``parts``. It may be an empty one. Raises WrongTypeError."""
+        header, entries, groups = keys.parts(key, STREAM) if parts is None else parts
+        self.exists = bool(header)
+        fixed = _HEADER.unpack_from(header) if header else (b"", b"", b"", b"")
+        self.entries = Entries(keys.blocks, entries, header[_HEADER.size :])
+        # The last one that was ever given. In the header it is 0 if the last entry has it.
+        self.last_id = int.from_bytes(fixed[1]) or self.entries.last_id()
+        self.last_deleted_id = int.from_bytes(fixed[2])  # the highest that XDEL has removed
+        # How many entries there were that are there no longer.
+        self.gone_count = int.from_bytes(fixed[3], signed=True)
+        self.groups = BlockMap(keys.blocks, groups)
+        self.now_ms = keys.moment.unix_ms
+        self.moment = keys.moment
+        self._keys, self._key = keys, key
+
+    @property
+    def parts(self) -> tuple[bytes, bytes, bytes]:
+        """What the value has to hold now."""
+        last_id = 0 if self.last_id == self.entries.last_id() else self.last_id
+        ids = last_id.to_bytes(_ID_BYTES), self.last_deleted_id.to_bytes(_ID_BYTES)
+        gone_count = self.gone_count.to_bytes(_COUNT_BYTES, signed=True)
+        header = _HEADER.pack(ELEMENT, *ids, gone_count) + self.entries.layouts
+        return header, self.entries.part, self.groups.part
+
+    def save(self, event: str) -> None:
+        """Keep what has changed."""
+        # As in Redis, those who watch a stream wait for its entries. Consumers may go on.
+        keeps_version = event not in _ENTRY_EVENTS
+        self._keys.update(self._key, STREAM, self.parts, event, keeps_version=keeps_version)
+
+    def delete(self, numbers: Iterable[int]) -> list[int]:
+        """Delete entries as XDEL does. Returns the ids of those that existed."""
+        deleted = self.entries.discard(numbers)
+        self.gone_count += len(deleted)
+        self.last_deleted_id = max([self.last_deleted_id, *deleted])
+        return deleted
+
+    @property
+    def added_count(self) -> int:
+        """How many entries there ever were."""
+        return self.gone_count + len(self.entries)
+
+    @added_count.setter
+    def added_count(self, count: int) -> None:
+        self.gone_count = count - len(self.entries)
+
+    @property
+    def node_count(self) -> int:
+        """In how many nodes Redis would keep the entries."""
+        first = self.gone_count // NODE_ENTRIES
+        return -(-self.added_count // NODE_ENTRIES) - first if len(self.entries) else 0
+
+    def first(self) -> Entry | None:
+        return next(self.entries.between(0, ID_MAX), None)
+
+    def last(self) -> Entry | None:
+        """The last entry that is there."""
+        return next(self.entries.between(0, ID_MAX, latest_first=True), None)

@@ -1,0 +1,154 @@
+"""XINFO: what is known of a stream, its consumer groups and their consumers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.stream.consumer_groups import (
+    EntryCounts,
+    Group,
+    Pending,
+    all_groups,
+    find_group,
+)
+from kvstore.data.stream.group_commands import no_group
+from kvstore.data.stream.ids import ID_MAX, format_id
+from kvstore.data.stream.stream_commands import as_reply
+from kvstore.data.stream.stream_state import Stream
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import parse_int, parse_subcommand, wrong_subcommand
+from kvstore.protocol.replies import Argv, Reply, SimpleString
+
+commands: Final = Commands("stream")
+
+_ARITIES: Final = {b"STREAM": -3, b"GROUPS": 3, b"CONSUMERS": 4, b"HELP": 2}
+_HELP: Final = (
+    "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "CONSUMERS <key> <group>",
+    "    Lists the consumers of a group.",
+    "GROUPS <key>",
+    "    Lists the consumer groups of a stream.",
+    "STREAM <key> [FULL [COUNT <count>]]",
+    "    Describes a stream. FULL adds its first entries, and all about its groups.",
+    "HELP",
+    "    Print this help.",
+)
+_FULL_ENTRIES: Final = 10  # without COUNT
+
+
+def parse_xinfo(argv: Argv) -> bytes:
+    """The subcommand. Raises BadRequestError."""
+    return parse_subcommand(argv, _ARITIES)
+
+
+@commands.read(
+    "XINFO subcommand [key [argument ...]]",
+    "5.0.0",
+    parse_xinfo,
+    subcommands="CONSUMERS GROUPS HELP STREAM",
+)
+def xinfo(keys: Keyspace, argv: Argv, subcommand: bytes) -> Reply:
+    """Describes a stream: STREAM, GROUPS or CONSUMERS."""
+    if subcommand == b"HELP":
+        return [*map(SimpleString, _HELP)]
+    stream = Stream(keys, argv[2])
+    if not stream.exists:
+        raise BadRequestError("no such key")
+    if subcommand == b"STREAM":
+        return _stream(stream, argv)
+    if subcommand == b"GROUPS":
+        counts = EntryCounts(stream)
+        return [_group(group, counts) for group in all_groups(stream)]
+    group = find_group(stream, argv[3])
+    if group is None:
+        raise no_group(argv)
+    return [
+        {
+            b"name": consumer.name,
+            b"pending": group.owned_count(consumer.number),
+            b"idle": max(stream.now_ms - consumer.seen_ms, 0),
+        }
+        for consumer in group.consumers()
+    ]
+
+
+def _group(group: Group, counts: EntryCounts) -> dict[bytes, Reply]:
+    return {
+        b"name": group.name,
+        b"consumers": group.consumer_count,
+        b"pending": group.pending_count,
+        b"last-delivered-id": format_id(group.last_id),
+        b"entries-read": group.read_count,
+        b"lag": counts.lag(group),
+    }
+
+
+def _stream(stream: Stream, argv: Argv) -> Reply:
+    count = _parse_full(argv)
+    first = stream.first()
+    nodes = stream.node_count
+    about: dict[bytes, Reply] = {
+        b"length": len(stream.entries),
+        b"radix-tree-keys": nodes,
+        b"radix-tree-nodes": nodes + 1,
+        b"last-generated-id": format_id(stream.last_id),
+        b"max-deleted-entry-id": format_id(stream.last_deleted_id),
+        b"entries-added": stream.added_count,
+        b"recorded-first-entry-id": format_id(first[0] if first else 0),
+    }
+    groups = all_groups(stream)
+    if count is None:
+        first_entry, last_entry = (
+            as_reply([entry])[0] if entry else None for entry in (first, stream.last())
+        )
+        rest = {b"groups": len(groups), b"first-entry": first_entry, b"last-entry": last_entry}
+        return {**about, **rest}
+    counts = EntryCounts(stream)
+    entries = as_reply(islice(stream.entries.between(0, ID_MAX), count or None))
+    return {
+        **about,
+        b"entries": entries,
+        b"groups": [_full_group(group, counts, count or None) for group in groups],
+    }
+
+
+def _parse_full(argv: Argv) -> int | None:
+    """How many entries of anything XINFO STREAM FULL shows, 0 for all; None without FULL."""
+    options = [word.upper() for word in argv[3:]]
+    if not options:
+        return None
+    if options[0] != b"FULL" or len(options) not in {1, 3} or options[1:2] not in ([], [b"COUNT"]):
+        raise wrong_subcommand(argv)
+    count = parse_int(options[2]) if len(options) == 3 else _FULL_ENTRIES
+    return count if count >= 0 else _FULL_ENTRIES
+
+
+def _full_group(group: Group, counts: EntryCounts, count: int | None) -> Reply:
+    return {
+        b"name": group.name,
+        b"last-delivered-id": format_id(group.last_id),
+        b"entries-read": group.read_count,
+        b"lag": counts.lag(group),
+        b"pel-count": group.pending_count,
+        b"pending": [
+            [format_id(each.id), group.name_of(each.consumer), each.delivered_ms, each.deliveries]
+            for each in islice(group.pending(), count)
+        ],
+        b"consumers": [
+            {
+                b"name": consumer.name,
+                b"seen-time": consumer.seen_ms,
+                b"pel-count": group.owned_count(consumer.number),
+                b"pending": _owned(islice(group.owned(consumer.number), count)),
+            }
+            for consumer in group.consumers()
+        ],
+    }
+
+
+def _owned(found: Iterable[Pending]) -> Reply:
+    return [[format_id(each.id), each.delivered_ms, each.deliveries] for each in found]

@@ -1,0 +1,1 @@
+"""Sorted sets, and the geospatial commands that build on them."""

@@ -1,0 +1,257 @@
+"""Places on the earth as numbers.
+
+Longitude and latitude are halved again and again: a bit says in which half a place is. The bits of
+both, taken in turns, make a *geohash* of 52 bits. Places with the same first bits share a cell, so a
+search looks through the cells around its centre. All of it is as in Redis.
+"""
+
+from __future__ import annotations
+
+from math import inf, sqrt
+from typing import Final, NamedTuple
+
+from kvstore.data.zset.trigonometry import arcsine, cosine, sine
+
+LONGITUDE_MAX: Final = 180.0
+LATITUDE_MAX: Final = 85.05112878  # of the maps on the web, which leave out the poles
+_POLE: Final = 90.0
+
+_STEPS: Final = 26  # halvings of each
+_EARTH_RADIUS_M: Final = 6372797.560856
+_EARTH_HALF_M: Final = 20037726.37  # around
+_RADIAN: Final = 0.017453292519943295
+# Beyond these an area is no rectangle on the map, not even nearly.
+_LARGE_M: Final = 500_000.0
+_WIDE: Final = 10.0  # degrees
+_LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
+
+
+class Place(NamedTuple):
+    """In degrees."""
+
+    longitude: float
+    latitude: float
+
+
+class Area(NamedTuple):
+    """What a search covers."""
+
+    half_width_m: float  # or the radius, twice
+    half_height_m: float
+    is_circle: bool
+
+    def distance_m(self, center: Place, place: Place) -> float | None:
+        """How far a place is from the centre; None if it is outside."""
+        north_m = _distance_north_m(center, place)
+        if north_m > self.half_height_m * 1.000001:  # much faster than what follows
+            return None
+        if self.is_circle:
+            distance_m = distance(center, place)
+            return distance_m if distance_m <= self.half_width_m else None
+        beside = Place(center.longitude, place.latitude)
+        if north_m > self.half_height_m or distance(place, beside) > self.half_width_m:
+            return None
+        return distance(center, place)
+
+
+# ---- Geohashes -----------------------------------------------------------------------------------
+
+
+def _index(degrees: float, limit: float, steps: int) -> int:
+    """The number of the part that has this place, after so many halvings."""
+    return int((degrees + limit) / (2 * limit) * (1 << steps))
+
+
+def _joined(latitude: int, longitude: int) -> int:
+    """The bits of both in turns: read in base 4, binary digits stand two places apart."""
+    return int(f"{latitude:b}", 4) + 2 * int(f"{longitude:b}", 4)
+
+
+def encode(place: Place) -> int:
+    """The geohash of a place."""
+    latitude = _index(place.latitude, LATITUDE_MAX, _STEPS)
+    return _joined(latitude, _index(place.longitude, LONGITUDE_MAX, _STEPS))
+
+
+def decode(score: float) -> Place:
+    """The middle of the smallest cell. Any number will do: sorted sets may hold other scores."""
+    bits = f"{int(score) % 2**64 if abs(score) < 2**64 else 0:064b}"
+    longitude = _middle(int(bits[::2], 2), LONGITUDE_MAX)
+    return Place(longitude, _middle(int(bits[1::2], 2), LATITUDE_MAX))
+
+
+def _edge(index: int, limit: float, steps: int) -> float:
+    """Where a part begins."""
+    return -limit + index / (1 << steps) * (2 * limit)
+
+
+def _middle(index: int, limit: float) -> float:
+    # As _edge(index) and _edge(index + 1) would have it, but faster: a search decodes many places.
+    size, width = 1 << _STEPS, 2 * limit
+    edges = (index / size * width - limit) + ((index + 1) / size * width - limit)
+    return min(edges / 2, limit)
+
+
+def as_text(place: Place) -> str:
+    """The usual geohash of 11 letters, up to the poles. The last one says nothing."""
+    latitude = _index(place.latitude, _POLE, _STEPS)
+    bits = _joined(latitude, _index(place.longitude, LONGITUDE_MAX, _STEPS))
+    return "".join(_LETTERS[bits >> shift & 31] for shift in range(47, 0, -5)) + "0"
+
+
+# ---- Distances -----------------------------------------------------------------------------------
+
+
+def _distance_north_m(one: Place, other: Place) -> float:
+    return _EARTH_RADIUS_M * abs(other.latitude * _RADIAN - one.latitude * _RADIAN)
+
+
+def distance(one: Place, other: Place) -> float:
+    """In metres, on a sphere: the haversine formula."""
+    beside = sine((other.longitude * _RADIAN - one.longitude * _RADIAN) / 2)
+    if not beside:
+        return _distance_north_m(one, other)
+    latitude, other_latitude = one.latitude * _RADIAN, other.latitude * _RADIAN
+    above = sine((other_latitude - latitude) / 2)
+    square = above * above + cosine(latitude) * cosine(other_latitude) * beside * beside
+    return 2 * _EARTH_RADIUS_M * arcsine(min(sqrt(square), 1.0))
+
+
+# ---- Cells ---------------------------------------------------------------------------------------
+
+# Steps to the north and to the east: the cell of the centre, and those around it in Redis' order.
+_AROUND: Final = ((0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
+
+
+class _Axis(NamedTuple):
+    """The parts of longitude or latitude, and those between which an area lies."""
+
+    number: int  # of the part that has the centre
+    limit: float
+    steps: int
+    low: float
+    high: float
+
+    def wider(self) -> _Axis:
+        return self._replace(number=self.number // 2, steps=self.steps - 1)
+
+    def neighbour(self, step: int) -> int:
+        """The other end comes after the last part."""
+        return (self.number + step) % (1 << self.steps) if step else self.number
+
+    def edge(self, index: int) -> float:
+        return _edge(index, self.limit, self.steps)
+
+    @property
+    def is_covered(self) -> bool:
+        """Whether the area ends in the neighbours of the centre's part."""
+        first, last = self.neighbour(-1), self.neighbour(1)
+        return self.edge(first) <= self.low and self.high <= self.edge(last + 1)
+
+    def needs(self, step: int) -> bool:
+        """Whether the area may reach into a neighbour."""
+        if step < 0:
+            return self.edge(self.number) >= self.low
+        return not step or self.edge(self.number + 1) <= self.high
+
+
+def _cell_steps(center: Place, area: Area) -> int:
+    """After how many halvings a cell is about as large as the area."""
+    half_width, half_height = area.half_width_m, area.half_height_m
+    radius_m = half_width
+    if not area.is_circle:
+        radius_m = sqrt(half_width * half_width + half_height * half_height)
+    if not radius_m:
+        return _STEPS
+    steps = -1
+    while radius_m < _EARTH_HALF_M and steps < _STEPS + 2:
+        radius_m *= 2
+        steps += 1
+    steps -= (abs(center.latitude) > 66) + (abs(center.latitude) > 80)  # cells are narrow there
+    return min(max(steps, 1), _STEPS)
+
+
+def _reach(center: Place, area: Area) -> tuple[float, float]:
+    """How many degrees an area reaches to the north and to the east. It is no continent."""
+    height = area.half_height_m / _EARTH_RADIUS_M / _RADIAN
+    latitude = center.latitude + (height if center.latitude >= 0 else -height)
+    return height, area.half_width_m / _EARTH_RADIUS_M / cosine(latitude * _RADIAN) / _RADIAN
+
+
+def _axis(degrees: float, limit: float, steps: int, reach: float) -> _Axis:
+    return _Axis(_index(degrees, limit, steps), limit, steps, degrees - reach, degrees + reach)
+
+
+class Bounds(NamedTuple):
+    """The degrees between which an area lies."""
+
+    west: float
+    south: float
+    east: float
+    north: float
+
+
+class Cell(NamedTuple):
+    """All places that have the first bits of their geohashes in common."""
+
+    row: int
+    column: int
+    steps: int
+
+    @property
+    def is_smallest(self) -> bool:
+        return self.steps == _STEPS
+
+    @property
+    def scores(self) -> tuple[int, int]:
+        """Its first geohash, and the next one after its last."""
+        number, shift = _joined(self.row, self.column), 2 * (_STEPS - self.steps)
+        return number << shift, number + 1 << shift
+
+    def parts(self, bounds: Bounds) -> list[Cell]:
+        """Its quarters that an area may reach into, in the order of their scores."""
+        row, column, steps = 2 * self.row, 2 * self.column, self.steps + 1
+        south, middle, north = (_edge(row + i, LATITUDE_MAX, steps) for i in range(3))
+        west, center, east = (_edge(column + i, LONGITUDE_MAX, steps) for i in range(3))
+        rows = (
+            (south <= bounds.north and middle >= bounds.south),
+            (middle <= bounds.north and north >= bounds.south),
+        )
+        columns = (
+            (west <= bounds.east and center >= bounds.west),
+            (center <= bounds.east and east >= bounds.west),
+        )
+        return [
+            Cell(row + up, column + right, steps)
+            for right in (0, 1)
+            for up in (0, 1)
+            if rows[up] and columns[right]
+        ]
+
+
+def bounds_of(center: Place, area: Area) -> Bounds | None:
+    """None for a large area, and for one that lies across the edge of the map."""
+    if max(area.half_width_m, area.half_height_m) > _LARGE_M:
+        return None
+    north, east = _reach(center, area)
+    north, east = north * 1.01, east * 1.01  # on a sphere it is slightly more
+    longitude, latitude = center
+    if east > _WIDE or abs(longitude) + east > LONGITUDE_MAX:
+        return None
+    return Bounds(longitude - east, latitude - north, longitude + east, latitude + north)
+
+
+def cells(center: Place, area: Area) -> list[Cell]:
+    """Where to look for places in an area."""
+    steps = _cell_steps(center, area)
+    north, east = _reach(center, area) if steps > 1 else (inf, inf)
+    rows = _axis(center.latitude, LATITUDE_MAX, steps, north)
+    columns = _axis(center.longitude, LONGITUDE_MAX, steps, east)
+    if steps > 1 and not (rows.is_covered and columns.is_covered):
+        rows, columns, steps = rows.wider(), columns.wider(), steps - 1
+    found = dict.fromkeys(
+        Cell(rows.neighbour(up), columns.neighbour(right), steps)
+        for up, right in _AROUND
+        if steps == 1 or (rows.needs(up) and columns.needs(right))
+    )
+    return [*found]

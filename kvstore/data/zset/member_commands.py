@@ -1,0 +1,300 @@
+"""The commands on the members of sorted sets.
+
+The commands on ranges are in ``kvstore/data/zset/range_commands.py``, those on several sorted sets in
+``kvstore/data/zset/union_commands.py``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from kvstore.data.engine.block_layout import SCORES_ALONE_MAX
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.rng import ranks_to_read
+from kvstore.data.engine.scan_options import check_cursor, scan_names
+from kvstore.data.zset.sorted_set import Scored, find, save, with_scores
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import (
+    MultiPop,
+    check_timeout,
+    parse_double,
+    parse_doubles,
+    parse_draw,
+    parse_multi_pop,
+    parse_pop_count,
+    parse_wait_ms,
+    syntax_error,
+)
+from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Pairs, Reply
+
+commands: Final = Commands("sorted-set", level=6)
+
+# ---- Reading -----------------------------------------------------------------------------------
+
+
+@commands.read("ZCARD key", "1.2.0 fast: RO")
+def zcard(keys: Keyspace, key: bytes) -> Reply:
+    """Returns the number of members."""
+    return len(find(keys, key))
+
+
+@commands.read("ZSCORE key member", "1.2.0 fast")
+def zscore(keys: Keyspace, key: bytes, member: bytes) -> Reply:
+    """Returns the score of a member, or null."""
+    score = find(keys, key).score(member)
+    return None if score is None else Double(score)
+
+
+@commands.read("ZMSCORE key member [member ...]", "6.2.0 fast")
+def zmscore(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Returns the scores of several members."""
+    scores = map(find(keys, key).score, names)
+    return [None if score is None else Double(score) for score in scores]
+
+
+@commands.read("ZRANK key member", "2.0.0 fast")
+def zrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
+    """Returns how many members rank below this one, or null if it does not exist."""
+    return find(keys, key).rank(member)
+
+
+@commands.read("ZREVRANK key member", "2.0.0 fast")
+def zrevrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
+    """Returns how many members rank above this one, or null if it does not exist."""
+    members = find(keys, key)
+    rank = members.rank(member)
+    return None if rank is None else len(members) - 1 - rank
+
+
+def parse_zrandmember(argv: Argv) -> tuple[int | None, bool]:
+    """How many members to draw, and whether with their scores; raises BadRequestError."""
+    return parse_draw(argv, b"WITHSCORES")
+
+
+@commands.read("ZRANDMEMBER key [count [WITHSCORES]]", "6.2.0", parse_zrandmember)
+def zrandmember(keys: Keyspace, key: bytes, asked: tuple[int | None, bool]) -> Reply:
+    """Returns one random member, or several. With a negative count, members can repeat."""
+    (count, has_scores), members = asked, find(keys, key)
+    ranks = ranks_to_read(keys, len(members), count)
+    drawn = members.pick(reversed(ranks))  # all of them come in this order in Redis
+    if has_scores:
+        return with_scores(drawn)
+    names = [name for name, _ in drawn]
+    return names if count is not None else names[0] if names else None
+
+
+@commands.read("ZSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0", check=check_cursor)
+def zscan(keys: Keyspace, argv: Argv) -> Reply:
+    """Returns the next cursor, and some members with their scores.
+
+    Each member that is there from the first call of a scan to the last is in one of the replies.
+    """
+    cursor, pairs = scan_names(find(keys, argv[1]), argv)
+    # Never doubles, even in RESP3.
+    return [cursor, [word for member, score in pairs for word in (member, Double(score).digits())]]
+
+
+# ---- Adding ------------------------------------------------------------------------------------
+
+
+class Addition(NamedTuple):
+    """What ZADD, ZINCRBY or GEOADD adds, and its options."""
+
+    pairs: Sequence[Scored]
+    flags: frozenset[bytes] = frozenset()
+
+    def new_score(self, old_score: float | None, score: float) -> float | None:
+        """The score that a member gets; None if an option leaves it alone.
+
+        Raises BadRequestError for a sum that is not a number.
+        """
+        if old_score is None:
+            return None if b"XX" in self.flags else score
+        if b"NX" in self.flags:
+            return None
+        if b"INCR" in self.flags:
+            score += old_score
+            if math.isnan(score):
+                raise BadRequestError("resulting score is not a number (NaN)")
+        if (b"GT" in self.flags and score <= old_score) or (
+            b"LT" in self.flags and score >= old_score
+        ):
+            return None
+        return score
+
+
+_FLAGS: Final = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+
+
+def _check_flags(flags: frozenset[bytes], pair_count: int) -> None:
+    """Raises BadRequestError for flags that exclude each other."""
+    if flags >= {b"NX", b"XX"}:
+        raise BadRequestError("XX and NX options at the same time are not compatible")
+    if len(flags & {b"GT", b"LT", b"NX"}) > 1:
+        raise BadRequestError("GT, LT, and/or NX options at the same time are not compatible")
+    if b"INCR" in flags and pair_count > 1:
+        raise BadRequestError("INCR option supports a single increment-element pair")
+
+
+def parse_zadd(argv: Argv) -> Addition:
+    """Raises BadRequestError."""
+    if len(argv) == 4 and argv[2].isdigit():  # as most often: one member, and no option
+        return Addition([(argv[3], parse_double(argv[2]))])
+    at = 2
+    flags: frozenset[bytes] = frozenset()
+    while at < len(argv) and (word := argv[at].upper()) in _FLAGS:
+        flags |= {word}
+        at += 1
+    scores, members = argv[at::2], argv[at + 1 :: 2]
+    if len(scores) != len(members) or not scores:
+        raise syntax_error()
+    if flags:
+        _check_flags(flags, len(scores))
+    return Addition([*zip(members, parse_doubles(scores), strict=True)], flags)
+
+
+def parse_zincrby(argv: Argv) -> Addition:
+    """Raises BadRequestError."""
+    return Addition([(argv[3], parse_double(argv[2]))], frozenset((b"INCR",)))
+
+
+@commands.write(
+    "ZADD key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
+    "1.2.0 fast numbers: RW update",
+    parse_zadd,
+)
+@commands.write("ZINCRBY key increment member", "1.2.0 fast numbers", parse_zincrby)
+def zadd(keys: Keyspace, key: bytes, addition: Addition) -> Reply:
+    """Sets the scores of members. Returns how many are new, or with INCR the new score.
+
+    ZINCRBY: Adds to a member's score. Returns the result.
+    """
+    pairs, flags = addition
+    members, has_conditions = find(keys, key), bool(flags) and not flags <= {b"CH"}
+    added = changed = 0
+    score: float | None = None
+    if (
+        not has_conditions
+        and len(pairs) > SCORES_ALONE_MAX
+        and len(scores := dict(pairs)) == len(pairs)
+    ):
+        added, moved = members.put_all(scores)
+        changed, pairs = added + moved, ()
+    for member, amount in pairs:
+        if has_conditions:
+            old_score = members.score(member)
+            score = addition.new_score(old_score, amount)
+            if score is None:
+                continue
+            members.put(member, score)
+        else:
+            score, old_score = amount, members.put(member, amount)
+        added += old_score is None
+        changed += score != old_score
+    does_sum = b"INCR" in flags
+    if changed:
+        save(keys, key, members, "zincr" if does_sum else "zadd")
+    if does_sum:
+        return None if score is None else Double(score)
+    return changed if b"CH" in flags else added
+
+
+# ---- Removing ----------------------------------------------------------------------------------
+
+_ENDS: Final = (b"MIN", b"MAX")
+
+
+@commands.write("ZREM key member [member ...]", "1.2.0 fast frees: RW delete")
+def zrem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
+    """Removes members. Returns how many existed."""
+    members = find(keys, key)
+    count = members.remove_all(names)
+    if count:
+        save(keys, key, members, "zrem")
+    return count
+
+
+def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
+    """Remove the members with the lowest or the highest scores: ``end`` is MIN or MAX."""
+    members = find(keys, key)
+    count = min(count, len(members))
+    if not count:
+        return Pairs()
+    start = len(members) - count if end == b"MAX" else 0
+    popped = members.take(start, start + count)
+    save(keys, key, members, f"zpop{end.decode().lower()}")
+    return with_scores(popped if end == b"MIN" else popped[::-1])
+
+
+@commands.write("ZPOPMIN key [count]", "5.0.0 fast frees plain: RW access delete", parse_pop_count)
+@commands.write("ZPOPMAX key [count]", "5.0.0 fast frees plain: RW access delete", parse_pop_count)
+def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
+    """Removes the member with the lowest score, or several, and returns them.
+
+    ZPOPMAX: Removes the member with the highest score, or several, and returns them.
+    """
+    popped = _pop(keys, key, argv[0][-3:].upper(), 1 if count is None else count)
+    return popped.flat() if count is None else popped
+
+
+def _pop_first(
+    keys: Keyspace, names: Argv, end: bytes, count: int = 1
+) -> tuple[bytes, Pairs] | None:
+    """The first key that has any members, and those removed from it."""
+    for key in names:
+        if popped := _pop(keys, key, end, count):
+            return key, popped
+    return None
+
+
+def parse_zmpop(argv: Argv) -> MultiPop:
+    """Raises BadRequestError."""
+    return parse_multi_pop(argv[1:], _ENDS)
+
+
+def parse_bzmpop(argv: Argv) -> MultiPop:
+    """Raises BadRequestError."""
+    pop = parse_multi_pop(argv[2:], _ENDS)
+    parse_wait_ms(argv[1])
+    return pop
+
+
+@commands.write(
+    "ZMPOP numkeys key [key ...] MIN|MAX [COUNT count]",
+    "7.0.0 frees: RW access delete",
+    parse_zmpop,
+)
+@commands.write(
+    "BZMPOP timeout numkeys key [key ...] MIN|MAX [COUNT count]",
+    "7.0.0 frees: RW access delete",
+    parse_bzmpop,
+)
+def zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
+    """Removes members from the first sorted set that is not empty, and returns them.
+
+    BZMPOP: Like ZMPOP, but waits as BLPOP does.
+    """
+    found = _pop_first(keys, pop.keys, pop.end, pop.limit)
+    return NULL_ARRAY if found is None else [found[0], [*found[1]]]
+
+
+@commands.write(
+    "BZPOPMIN key [key ...] timeout",
+    "5.0.0 fast frees noscript: RW access delete",
+    check=check_timeout,
+)
+@commands.write(
+    "BZPOPMAX key [key ...] timeout",
+    "5.0.0 fast frees noscript: RW access delete",
+    check=check_timeout,
+)
+def bzpop(keys: Keyspace, argv: Argv) -> Reply:
+    """Like ZPOPMIN, from the first sorted set that is not empty. Waits as BLPOP does.
+
+    BZPOPMAX: Like ZPOPMAX, from the first sorted set that is not empty. Waits as BLPOP does.
+    """
+    found = _pop_first(keys, argv[1:-1], argv[0][-3:].upper())
+    return NULL_ARRAY if found is None else [found[0], *found[1].flat()]

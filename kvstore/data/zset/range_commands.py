@@ -1,0 +1,241 @@
+"""The commands on ranges of sorted sets: by rank, by score, by name.
+
+Whatever a range is given by, it comes to two ranks. So all ranges cost the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.zset.sorted_set import Scored, SortedSet, find, replace, save, with_scores
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import parse_int, read_double, syntax_error
+from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("sorted-set", level=6)
+
+# ---- The ends of a range -----------------------------------------------------------------------
+
+# The rank where a range begins or ends in a sorted set.
+Bound = Callable[[SortedSet], int]
+# Reads one from a request. The second argument is whether the range ends there. Raises
+# BadRequestError.
+BoundParser = Callable[[bytes, bool], Bound]
+
+
+def _rank_bound(text: bytes, is_end: bool) -> Bound:
+    index = parse_int(text)
+
+    def rank(members: SortedSet) -> int:
+        count = len(members)
+        return min(max(index + is_end + (count if index < 0 else 0), 0), count)
+
+    return rank
+
+
+def _reversed_rank_bound(text: bytes, is_end: bool) -> Bound:
+    """The same for ranks that count from the highest score."""
+    rank = _rank_bound(text, not is_end)
+    return lambda members: len(members) - rank(members)
+
+
+def _score_bound(text: bytes, is_end: bool) -> Bound:
+    is_open = text.startswith(b"(")
+    # Redis reads this as a C string, and takes an empty one for 0.
+    digits = text[is_open:].partition(b"\0")[0]
+    score = read_double(digits.lstrip()) if digits else 0.0
+    if score is None:
+        raise BadRequestError("min or max is not a float")
+    return partial(SortedSet.count_below, score=score, or_equal=is_open != is_end)
+
+
+def _name_bound(text: bytes, is_end: bool) -> Bound:
+    if text == b"-":
+        return lambda members: 0
+    if text == b"+":
+        return len
+    is_open = text.startswith(b"(")
+    if not is_open and not text.startswith(b"["):
+        raise BadRequestError("min or max not valid string range item")
+    return partial(SortedSet.count_before, name=text[1:], or_equal=is_open != is_end)
+
+
+# ---- Reading -----------------------------------------------------------------------------------
+
+
+class Range(NamedTuple):
+    """A range, and which part of it is asked for."""
+
+    start: Bound
+    stop: Bound
+    is_reversed: bool  # the highest score comes first
+    has_scores: bool
+    offset: int = 0  # in the order of the reply
+    limit: int = -1  # at most so many; less than 0: all
+
+    def ranks(self, members: SortedSet) -> range:
+        """The members that are asked for, in the order of the reply."""
+        ranks = range(self.start(members), self.stop(members))
+        if self.offset < 0:
+            return range(0)
+        if self.is_reversed:
+            ranks = ranks[::-1]
+        return ranks[self.offset :] if self.limit < 0 else ranks[self.offset :][: self.limit]
+
+
+def _members_at(members: SortedSet, ranks: range) -> list[Scored]:
+    """Those with these ranks, which follow each other."""
+    if not ranks:
+        return []
+    if ranks.step > 0:
+        return members.slice(ranks.start, ranks.stop)
+    return members.slice(ranks.stop + 1, ranks.start + 1)[::-1]
+
+
+_BOUNDS: Final[Mapping[bytes, BoundParser]] = {
+    b"": _rank_bound,
+    b"BYSCORE": _score_bound,
+    b"BYLEX": _name_bound,
+}
+# What the names of the older commands say: by what a range is given, and whether it is reversed.
+_OLDER: Final = {
+    b"ZREVRANGE": (b"", True),
+    b"ZRANGEBYSCORE": (b"BYSCORE", False),
+    b"ZREVRANGEBYSCORE": (b"BYSCORE", True),
+    b"ZRANGEBYLEX": (b"BYLEX", False),
+    b"ZREVRANGEBYLEX": (b"BYLEX", True),
+}
+
+
+def parse_zrange(argv: Argv) -> Range:
+    """The arguments of ZRANGE, its older relatives, and ZRANGESTORE. Raises BadRequestError."""
+    name = argv[0].upper()
+    by, is_reversed = _OLDER.get(name, (None, None))
+    does_store = name == b"ZRANGESTORE"
+    first, last, *options = argv[2 + does_store :]
+    has_scores, offset, limit = False, 0, -1
+    rest = iter(options)
+    for option in rest:
+        match option.upper():
+            case b"WITHSCORES" if not does_store:
+                has_scores = True
+            case b"LIMIT" if len(numbers := [*islice(rest, 2)]) == 2:
+                offset, limit = map(parse_int, numbers)
+            case b"REV" if is_reversed is None:
+                is_reversed = True
+            case (b"BYSCORE" | b"BYLEX") as word if by is None:
+                by = word
+            case _:
+                raise syntax_error()
+    if not by:
+        if limit != -1:
+            raise BadRequestError(
+                "syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
+            )
+        offset = 0
+    if has_scores and by == b"BYLEX":
+        raise BadRequestError("syntax error, WITHSCORES not supported in combination with BYLEX")
+    bound = _BOUNDS[by or b""]
+    if is_reversed:
+        first, last = last, first
+        bound = bound if by else _reversed_rank_bound
+    return Range(
+        bound(first, False), bound(last, True), bool(is_reversed), has_scores, offset, limit
+    )
+
+
+@commands.read(
+    "ZRANGE key start stop [<BYSCORE|BYLEX> [LIMIT offset count]] [REV] [WITHSCORES]",
+    "1.2.0 brief numbers",
+    parse_zrange,
+)
+@commands.read("ZREVRANGE key start stop [WITHSCORES]", "1.2.0 brief", parse_zrange)
+@commands.read(
+    "ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]", "1.0.5 brief", parse_zrange
+)
+@commands.read(
+    "ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]", "2.2.0 brief", parse_zrange
+)
+@commands.read("ZRANGEBYLEX key min max [LIMIT offset count]", "2.8.9 brief", parse_zrange)
+@commands.read("ZREVRANGEBYLEX key max min [LIMIT offset count]", "2.8.9 brief", parse_zrange)
+def zrange(keys: Keyspace, key: bytes, asked: Range) -> Reply:
+    """Returns members by rank, by score or by name.
+
+    ZREVRANGE: Returns members by rank, highest score first.
+    ZRANGEBYSCORE: Returns the members with a score from min to max.
+    ZREVRANGEBYSCORE: Like ZRANGEBYSCORE, highest score first.
+    ZRANGEBYLEX: Returns the members between two names, if all have the same score.
+    ZREVRANGEBYLEX: Like ZRANGEBYLEX, in reverse order.
+    """
+    members = find(keys, key)
+    ranks = asked.ranks(members)
+
+    def read(start: int, stop: int) -> Reply:
+        found = _members_at(members, ranks[start:stop])
+        return with_scores(found) if asked.has_scores else [member for member, _ in found]
+
+    return keys.blocks.reply(read(*step) for step in keys.blocks.steps(len(ranks)))
+
+
+@commands.write(
+    "ZRANGESTORE destination source min max [<BYSCORE|BYLEX> [LIMIT offset count]] [REV]",
+    "6.2.0: OW update, RO access",
+    parse_zrange,
+)
+def zrangestore(keys: Keyspace, destination: bytes, source: bytes, asked: Range) -> Reply:
+    """Stores the result of ZRANGE in a key. Returns its size."""
+    members, stored = find(keys, source), SortedSet(keys.blocks)
+    if ranks := asked.ranks(members):
+        stored.fill_from(members, min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1)
+    return replace(keys, destination, "zrangestore", stored)
+
+
+# ---- Counting and removing ---------------------------------------------------------------------
+
+_BOUNDS_OF: Final[Mapping[bytes, BoundParser]] = {
+    b"ZCOUNT": _score_bound,
+    b"ZLEXCOUNT": _name_bound,
+    b"ZREMRANGEBYRANK": _rank_bound,
+    b"ZREMRANGEBYSCORE": _score_bound,
+    b"ZREMRANGEBYLEX": _name_bound,
+}
+
+
+def parse_bounds(argv: Argv) -> tuple[Bound, Bound]:
+    """Where the range of such a command begins and ends. Raises BadRequestError."""
+    bound = _BOUNDS_OF[argv[0].upper()]
+    return bound(argv[2], False), bound(argv[3], True)
+
+
+@commands.read("ZCOUNT key min max", "2.0.0 fast", parse_bounds)
+@commands.read("ZLEXCOUNT key min max", "2.8.9 fast", parse_bounds)
+def zcount(keys: Keyspace, key: bytes, bounds: tuple[Bound, Bound]) -> Reply:
+    """Returns how many members have a score from min to max.
+
+    ZLEXCOUNT: Returns how many members are between two names, if all have the same score.
+    """
+    (start, stop), members = bounds, find(keys, key)
+    return max(stop(members) - start(members), 0)
+
+
+@commands.write("ZREMRANGEBYRANK key start stop", "2.0.0 frees: RW delete", parse_bounds)
+@commands.write("ZREMRANGEBYSCORE key min max", "1.2.0 frees: RW delete", parse_bounds)
+@commands.write("ZREMRANGEBYLEX key min max", "2.8.9 frees: RW delete", parse_bounds)
+def zremrange(keys: Keyspace, key: bytes, argv: Argv, bounds: tuple[Bound, Bound]) -> Reply:
+    """Removes members by rank. Returns how many.
+
+    ZREMRANGEBYSCORE: Removes members by score. Returns how many.
+    ZREMRANGEBYLEX: Removes members by name. Returns how many.
+    """
+    members = find(keys, key)
+    start, stop = (bound(members) for bound in bounds)
+    if start >= stop:
+        return 0
+    members.delete(start, stop)
+    save(keys, key, members, argv[0].decode().lower())
+    return stop - start

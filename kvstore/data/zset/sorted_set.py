@@ -1,0 +1,248 @@
+"""Sorted sets: members, each with a score.
+
+The first part of the value has the score of each member. The second one has the same scores and
+members as names, so that it is in the order of scores, and has ranks. There a score is written as
+eight bytes that are in the order of the numbers.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import repeat
+from operator import add
+from typing import Final
+
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import SORTED_SET
+from kvstore.protocol.replies import Double, Pairs
+
+Scored = tuple[bytes, float]  # a member and its score
+
+_SCORE_BYTES: Final = 8
+_DOUBLE: Final = struct.Struct(">d")
+_ZERO: Final = _DOUBLE.pack(-0.0)  # as ``_encode`` writes 0
+_INVERTED: Final = bytes(range(255, -1, -1))  # every bit
+
+
+class SortedSet:
+    """Members in the order of their scores; those with the same score in the order of their bytes.
+
+    A *rank* is the number of members before one. No score is NaN, and -0.0 is 0.0.
+    """
+
+    def __init__(self, blocks: Blocks, parts: Sequence[bytes] = (b"", b"")) -> None:
+        """``parts`` are those of a value. Without them it is a new sorted set."""
+        self._scores = BlockMap(blocks, parts[0])
+        self._order = BlockMap(blocks, parts[1])
+
+    @property
+    def parts(self) -> tuple[bytes, bytes]:
+        """What the value has to hold now."""
+        return self._scores.part, self._order.part
+
+    @property
+    def members(self) -> BlockMap:
+        """The members as a set, to be read."""
+        return self._scores
+
+    def __len__(self) -> int:
+        return len(self._scores)
+
+    def score(self, member: bytes) -> float | None:
+        code = self._scores.get(member)
+        return None if code is None else _decode(code)
+
+    def scores(self, members: Iterable[bytes]) -> dict[bytes, float]:
+        """Those of the members that are there."""
+        return {member: _decode(code) for member, code in self._scores.get_all(members).items()}
+
+    def put(self, member: bytes, score: float) -> float | None:
+        """Set the score of a member; the former one, or None if the member is new."""
+        code = _encode(score)
+        old_code = self._scores.exchange(member, code)
+        if code != old_code:
+            if old_code is not None:
+                self._order.remove(old_code + member)
+            self._order.put(code + member)
+        return None if old_code is None else _decode(old_code)
+
+    def put_all(self, scores: Mapping[bytes, float]) -> tuple[int, int]:
+        """``put`` each of these; how many members are new, and how many have another score now."""
+        codes = dict(zip(scores, _encode_all([*scores.values()]), strict=True))
+        old = self._scores.exchange_all(codes)
+        moved = {member: code for member, code in old.items() if code != codes[member]}
+        if moved:
+            self._order.remove_all([code + member for member, code in moved.items()])
+        if len(old) > len(moved):
+            codes = {m: code for m, code in codes.items() if m in moved or m not in old}
+        self._order.put_all([(code + member, b"") for member, code in codes.items()])
+        return len(scores) - len(old), len(moved)
+
+    def remove(self, member: bytes) -> bool:
+        """Whether the member was there."""
+        code = self._scores.pop(member)
+        if code is None:
+            return False
+        self._order.remove(code + member)
+        return True
+
+    def remove_all(self, members: Sequence[bytes]) -> int:
+        """``remove`` each of these; how many were there."""
+        if len(members) == 1:
+            return int(self.remove(members[0]))
+        codes = self._scores.take_all(members)
+        self._order.remove_all([code + member for member, code in codes.items()])
+        return len(codes)
+
+    def pairs(self) -> list[Scored]:
+        """All members, in no order."""
+        words = self._scores.words()
+        return [*zip(words[::2], map(_decode, words[1::2]), strict=True)]
+
+    def fill(self, pairs: Iterable[Scored]) -> None:
+        """Replace everything by these, each member once. Faster than ``put`` for each."""
+        scores = dict(pairs)
+        codes = _encode_all([*scores.values()])
+        self._scores.fill(zip(scores, codes, strict=True))
+        self._order.fill(zip(map(add, codes, scores), repeat(b""), strict=False))
+
+    def fill_from(self, other: SortedSet, start: int, stop: int) -> None:
+        """Replace everything by the members of another one from one rank to before another."""
+        names = other._order.names_between(start, stop)
+        members = [name[_SCORE_BYTES:] for name in names]
+        codes = [name[:_SCORE_BYTES] for name in names]
+        self._scores.fill(zip(members, codes, strict=True))
+        self._order.fill(dict.fromkeys(names, b"").items())
+
+    # ---- By rank ----
+
+    def rank(self, member: bytes) -> int | None:
+        code = self._scores.get(member)
+        return None if code is None else self._order.rank(code + member)
+
+    def slice(self, start: int, stop: int) -> list[Scored]:
+        """The members from one rank to before another, with their scores."""
+        return _scored(self._order.names_between(start, stop))
+
+    def pick(self, ranks: Iterable[int]) -> list[Scored]:
+        """The members that have these ranks, in the order of ``ranks``."""
+        return _scored([name for name, _ in self._order.pick(ranks)])
+
+    def delete(self, start: int, stop: int) -> None:
+        """Remove the members from one rank to before another."""
+        self._take(start, stop)
+
+    def take(self, start: int, stop: int) -> list[Scored]:
+        """The same; which members those were."""
+        return _scored(self._take(start, stop))
+
+    def _take(self, start: int, stop: int) -> list[bytes]:
+        names = self._order.names_between(start, stop)
+        if len(names) == 1:  # as ZPOPMIN does: this takes a third less time
+            self._scores.remove(names[0][_SCORE_BYTES:])
+            self._order.remove(names[0])
+        else:
+            self._scores.remove_all([name[_SCORE_BYTES:] for name in names])
+            self._order.delete(start, stop)
+        return names
+
+    def count_below(self, score: float, *, or_equal: bool = False) -> int:
+        """How many members have a lower score, or at most this one: the rank where others begin."""
+        code = int.from_bytes(_encode(score)) + or_equal
+        return self._order.rank(code.to_bytes(_SCORE_BYTES))
+
+    def count_before(self, name: bytes, *, or_equal: bool = False) -> int:
+        """The same for names instead of scores, if those too rise with the ranks.
+
+        They do when all members have the same score.
+        """
+        if or_equal:
+            name += b"\0"  # the next one in the order of names
+        if not len(self):
+            return 0
+        (_, lowest), (_, highest) = self.pick((0, len(self) - 1))
+        if lowest == highest:
+            return self._order.rank(_encode(lowest) + name)
+        return bisect_left(range(len(self)), name, key=lambda rank: self.pick((rank,))[0][0])
+
+    # ---- In steps ----
+
+    def scan(self, position: int, count: int) -> tuple[list[Scored], int]:
+        """See ``BlockMap.scan``. As in Redis, a small sorted set comes in its order."""
+        if self._scores.is_whole:
+            return self.slice(0, len(self)), 0
+        pairs, position = self._scores.scan(position, count)
+        return [(member, _decode(code)) for member, code in pairs], position
+
+
+def find(keys: Keyspace, key: bytes) -> SortedSet:
+    """The sorted set that a key holds; an empty one if there is no such key. Raises WrongTypeError."""
+    return keys.open(key, SORTED_SET, _opened)
+
+
+def _opened(keys: Keyspace, parts: Sequence[bytes]) -> SortedSet:
+    return SortedSet(keys.blocks, parts)
+
+
+def save(keys: Keyspace, key: bytes, members: SortedSet, event: str) -> None:
+    """Keep what a command has changed."""
+    keys.update(key, SORTED_SET, members.parts, event)
+
+
+def store(keys: Keyspace, key: bytes, event: str, pairs: Iterable[Scored]) -> int:
+    """Set a key to these members, as ZUNIONSTORE does; how many there are."""
+    members = SortedSet(keys.blocks)
+    members.fill(pairs)
+    return replace(keys, key, event, members)
+
+
+def replace(keys: Keyspace, key: bytes, event: str, members: SortedSet) -> int:
+    """The same with a sorted set that was made for it."""
+    keys.replace(key, SORTED_SET, members.parts, event)
+    return len(members)
+
+
+def with_scores(members: Iterable[Scored]) -> Pairs:
+    """As a client gets them."""
+    return Pairs((member, Double(score)) for member, score in members)
+
+
+def _scored(names: Iterable[bytes]) -> list[Scored]:
+    """What stands in the names of the second part."""
+    return [(name[_SCORE_BYTES:], _decode(name[:_SCORE_BYTES])) for name in names]
+
+
+# ---- Scores as bytes in the order of the numbers -------------------------------------------------
+
+
+def order_key(member: bytes, score: float) -> bytes:
+    """Bytes that compare as the members of a sorted set do: by score, then by name."""
+    return _encode(score) + member
+
+
+def _encode(score: float) -> bytes:
+    """Eight bytes that are in the order of the scores.
+
+    Those of positive doubles are, except for the bit of the sign. Those of negative ones are in the
+    reverse order.
+    """
+    assert score == score, "NaN has no place in an order"
+    score += 0.0  # -0.0 becomes 0.0
+    return _DOUBLE.pack(-score) if score >= 0 else _DOUBLE.pack(score).translate(_INVERTED)
+
+
+def _encode_all(scores: Sequence[float]) -> list[bytes]:
+    """The same for many. Most often none is less than 0."""
+    if not scores or not min(scores) >= 0:
+        return [*map(_encode, scores)]
+    data = struct.pack(f">{len(scores)}d", *[-(score + 0.0) for score in scores])
+    return [data[at : at + _SCORE_BYTES] for at in range(0, len(data), _SCORE_BYTES)]
+
+
+def _decode(code: bytes) -> float:
+    score: float = _DOUBLE.unpack(code if code >= _ZERO else code.translate(_INVERTED))[0]
+    return -score if code >= _ZERO else score

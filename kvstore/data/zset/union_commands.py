@@ -1,0 +1,228 @@
+"""The commands on several sorted sets: ZUNION, ZINTER, ZDIFF and their relatives.
+
+Sets may be among them. There each score is 1.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from kvstore.data.basic_types.sets import count_common
+from kvstore.data.engine.block_map import BlockMap
+from kvstore.data.engine.blocks import READ_ALONE
+from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import SET, type_of
+from kvstore.data.zset.sorted_set import Scored, SortedSet, find, store, with_scores
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import parse_double, parse_int, parse_limit, syntax_error
+from kvstore.protocol.replies import Argv, Reply
+
+commands: Final = Commands("sorted-set", level=6)
+
+# ---- Arguments ---------------------------------------------------------------------------------
+
+
+def _number(score: float) -> float:
+    """0 for what is not a number: inf - inf, and inf * 0."""
+    return 0.0 if math.isnan(score) else score
+
+
+Aggregate = Callable[[float, float], float]
+# ``min`` and ``max`` take the first one if the second is not a number, as Redis does.
+_AGGREGATES: Final[Mapping[bytes, Aggregate]] = {
+    b"SUM": lambda one, other: _number(one + other),
+    b"MIN": min,
+    b"MAX": max,
+}
+
+
+class Operation(NamedTuple):
+    """The arguments of such a command."""
+
+    name: str  # of the command, in small letters
+    keys: Argv
+    weights: Sequence[float]  # one for each key
+    aggregate: Aggregate = _AGGREGATES[b"SUM"]
+    has_scores: bool = False
+    limit: int | None = None  # ZINTERCARD counts no further
+
+
+def parse_operation(argv: Argv) -> Operation:
+    """Raises BadRequestError."""
+    name = argv[0].decode().upper()
+    does_store, does_count = name.endswith("STORE"), name == "ZINTERCARD"
+    has_weights = not does_count and "DIFF" not in name
+    first, *words = argv[1 + does_store :]
+    key_count = parse_int(first)
+    if key_count < 1:
+        raise BadRequestError(f"at least 1 input key is needed for '{name.lower()}' command")
+    if key_count > len(words):
+        raise syntax_error()
+    operation = Operation(name.lower(), words[:key_count], [1.0] * key_count)
+    rest = iter(words[key_count:])
+    for word in rest:
+        match word.upper():
+            case b"WEIGHTS" if (
+                has_weights and len(texts := [*islice(rest, key_count)]) == key_count
+            ):
+                weights = [parse_double(text, "weight value is not a float") for text in texts]
+                operation = operation._replace(weights=weights)
+            case b"AGGREGATE" if has_weights and (text := next(rest, b"").upper()) in _AGGREGATES:
+                operation = operation._replace(aggregate=_AGGREGATES[text])
+            case b"WITHSCORES" if not does_store and not does_count:
+                operation = operation._replace(has_scores=True)
+            case b"LIMIT" if does_count and (values := [*islice(rest, 1)]):
+                operation = operation._replace(limit=parse_limit(values[0], "LIMIT") or None)
+            case _:
+                raise syntax_error()
+    return operation
+
+
+# ---- Sorted sets and sets ----------------------------------------------------------------------
+
+
+class _PlainSet:
+    """A set, as a sorted set in which each score is 1."""
+
+    def __init__(self, members: BlockMap) -> None:
+        self.members = members
+
+    def __len__(self) -> int:
+        return len(self.members)
+
+    def scores(self, members: Iterable[bytes]) -> dict[bytes, float]:
+        return dict.fromkeys(self.members.get_all(members), 1.0)
+
+    def pairs(self) -> list[Scored]:
+        return [(member, 1.0) for member in self.members.names()]
+
+
+_Members = SortedSet | _PlainSet
+
+
+def _find(keys: Keyspace, key: bytes) -> _Members:
+    value = keys.get(key)
+    if isinstance(value, str) and type_of(value) is SET:
+        return _PlainSet(BlockMap(keys.blocks, *keys.parts(key, SET)))
+    return find(keys, key)
+
+
+def _scores(members: _Members, names: Collection[bytes]) -> Mapping[bytes, float]:
+    """The scores of at least those of the names that are there."""
+    if len(members) < READ_ALONE * len(names):
+        return dict(members.pairs())
+    return members.scores(names)
+
+
+# ---- What they have together -------------------------------------------------------------------
+
+
+def _union(sources: Sequence[_Members], operation: Operation) -> Iterable[Scored]:
+    found: dict[bytes, float] = {}
+    for members, weight in _smallest_first(sources, operation):
+        for member, score in members.pairs():
+            score = _number(weight * score)
+            old_score = found.get(member)
+            found[member] = score if old_score is None else operation.aggregate(old_score, score)
+    return found.items()
+
+
+def _inter(sources: Sequence[_Members], operation: Operation) -> Sequence[Scored]:
+    (smallest, weight), *others = _smallest_first(sources, operation)
+    pairs = [(member, _number(weight * score)) for member, score in smallest.pairs()]
+    for members, weight in others:  # one after the other: all at once may not fit into the memory
+        others_scores = _scores(members, [member for member, _ in pairs])
+        pairs = [
+            (member, operation.aggregate(score, weight * others_scores[member]))
+            for member, score in pairs
+            if member in others_scores
+        ]
+    return pairs
+
+
+def _diff(sources: Sequence[_Members], operation: Operation) -> Iterable[Scored]:
+    found = dict(sources[0].pairs())
+    for members in sources[1:]:
+        if len(members) < len(found):
+            gone = [member for member, _ in members.pairs()]
+        else:
+            gone = [*_scores(members, found)]
+        for member in gone:
+            found.pop(member, None)
+    return found.items()
+
+
+def _smallest_first(
+    sources: Sequence[_Members], operation: Operation
+) -> list[tuple[_Members, float]]:
+    """With their weights. The order decides how a sum of doubles is rounded: it is that of Redis."""
+    return sorted(zip(sources, operation.weights, strict=True), key=lambda source: len(source[0]))
+
+
+_FUNCTIONS: Final = {"zunion": _union, "zinter": _inter, "zdiff": _diff}
+
+
+def _combined(keys: Keyspace, operation: Operation) -> Iterable[Scored]:
+    """The members of the result, in no order."""
+    found_by_key = {key: _find(keys, key) for key in operation.keys}
+    sources = [found_by_key[key] for key in operation.keys]
+    return _FUNCTIONS[operation.name.removesuffix("store")](sources, operation)
+
+
+@commands.read(
+    "ZUNION numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] "
+    "[WITHSCORES]",
+    "6.2.0",
+    parse_operation,
+)
+@commands.read(
+    "ZINTER numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] "
+    "[WITHSCORES]",
+    "6.2.0",
+    parse_operation,
+)
+@commands.read("ZDIFF numkeys key [key ...] [WITHSCORES]", "6.2.0", parse_operation)
+def zcombine(keys: Keyspace, operation: Operation) -> Reply:
+    """Returns the members that any of these sorted sets has.
+
+    ZINTER: Returns the members that all of these sorted sets have.
+    ZDIFF: Returns the members of the first sorted set that no other has.
+    """
+    found = keys.blocks.in_order(_combined(keys, operation), itemgetter(1, 0))
+    return with_scores(found) if operation.has_scores else [member for member, _ in found]
+
+
+@commands.write(
+    "ZUNIONSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE "
+    "<SUM|MIN|MAX>]",
+    "2.0.0: OW update, RO access",
+    parse_operation,
+)
+@commands.write(
+    "ZINTERSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE "
+    "<SUM|MIN|MAX>]",
+    "2.0.0: OW update, RO access",
+    parse_operation,
+)
+@commands.write(
+    "ZDIFFSTORE destination numkeys key [key ...]", "6.2.0: OW update, RO access", parse_operation
+)
+def zcombinestore(keys: Keyspace, destination: bytes, operation: Operation) -> Reply:
+    """Stores the result of ZUNION in a key. Returns its size.
+
+    ZINTERSTORE: Stores the result of ZINTER in a key. Returns its size.
+    ZDIFFSTORE: Stores the result of ZDIFF in a key. Returns its size.
+    """
+    return store(keys, destination, operation.name, _combined(keys, operation))
+
+
+@commands.read("ZINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_operation)
+def zintercard(keys: Keyspace, operation: Operation) -> Reply:
+    """Returns how many members all of these sorted sets have in common."""
+    sets = [_find(keys, key).members for key in dict.fromkeys(operation.keys)]
+    return count_common(sets, operation.limit)
