@@ -40,6 +40,9 @@ from typing import Final, TypeVar
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
 from kvstore import manual
+from kvstore.handlers import cluster_config
+from kvstore.handlers.admin_commands import NodeRole
+from kvstore.handlers.advertised_master import Announcer
 from kvstore.node import logs
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.node.health import HealthChecks
@@ -67,9 +70,6 @@ from kvstore.server.executor import answer_peer
 from kvstore.server.http_port import HttpPort
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import SocketTakenError
-from kvstore.service import common_settings
-from kvstore.service.announced import Announcer
-from kvstore.service.cluster_commands import NodeRole
 from kvstore.service.service import Service
 from kvstore.settings.config import (
     EXIT_CONFIG,
@@ -283,7 +283,7 @@ class Server:
             upkeep=lambda: self._service.proposals.due_payloads(self._announcer.due),
         )
         self._service = Service(settings, self._node, machine)
-        common_settings.begin(self._service)
+        cluster_config.begin(self._service)
         self._service.certificates = certificates
         self._service.ask_node = self._caller.ask
         self._announcer = Announcer(self._service)

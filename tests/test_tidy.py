@@ -177,8 +177,8 @@ def test_imports_point_downwards() -> None:
 # Each client knows the service, which has a list of them all. What answers other nodes can ask all of its parts.
 # Of each two, one imports the other only as a type.
 KNOW_EACH_OTHER: Final = {
-    "kvstore.service.service": {"kvstore.service.clients"},
-    "kvstore.service.all_nodes": {"kvstore.service.service"},
+    "kvstore.service.service": {"kvstore.service.client"},
+    "kvstore.service.cluster_query": {"kvstore.service.service"},
 }
 
 

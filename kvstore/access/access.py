@@ -87,7 +87,7 @@ def is_loopback(host: str) -> bool:
 
 
 class Link(Protocol):
-    """The connection to a client: see ``kvstore/service/link.py``."""
+    """The connection to a client: see ``kvstore/service/client_socket.py``."""
 
     address: str
 
@@ -100,7 +100,7 @@ class Link(Protocol):
 
 
 class Visitor(Protocol):
-    """A client, as far as it matters here: see ``kvstore/service/clients.py``."""
+    """A client, as far as it matters here: see ``kvstore/service/client.py``."""
 
     user: User | None
     is_leaving: bool  # it gets the reply to its last request, and no other

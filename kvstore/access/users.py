@@ -11,7 +11,7 @@ may do by its other rules.
 Rule 4: one key pattern must grant all that a command does with a key. Two patterns do not add up.
 
 Pure. ``kvstore/access/command_rules.py`` has the rules for commands. ``kvstore/access/access.py`` knows who
-is who on a node, ``kvstore/service/acl_commands.py`` has the commands.
+is who on a node, ``kvstore/handlers/acl_commands.py`` has the commands.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ PASSING_ERRORS: Final = (AskAgainError, OutcomeUnknownError, OutdatedError)
 
 
 class Pause(Protocol):
-    """The part of a ``kvstore.service.pause.Pause`` that is needed here."""
+    """The part of a ``kvstore.service.client_pause.Pause`` that is needed here."""
 
     @property
     def stops_writes(self) -> bool: ...

@@ -7,7 +7,7 @@ Rule 2: all subscribers of this node get the messages in the same order, whoever
 So all of this happens under one lock, and ``Subscriber.push`` must not wait. Messages are kept
 nowhere: a client that does not listen at the moment misses them, as in Redis.
 
-Pure, but for the lock that it is given. ``kvstore/service/pubsub_commands.py`` has the commands.
+Pure, but for the lock that it is given. ``kvstore/handlers/pubsub_commands.py`` has the commands.
 """
 
 from __future__ import annotations

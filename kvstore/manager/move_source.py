@@ -134,7 +134,7 @@ class Source:
             yield from self._read_all([b"", b"", [], some])
 
     def _read_all(self, held: Sequence[Any]) -> Iterator[dict[bytes, Stored]]:
-        """What a reply to READ tells, and then the rest. See ``kvstore/service/handover_commands.py``."""
+        """What a reply to READ tells, and then the rest. See ``kvstore/handlers/migration_commands.py``."""
         while True:
             lengths, data, rows, left = held
             ends = itertools.accumulate(struct.unpack(f">{len(lengths) // 4}I", lengths), initial=0)

@@ -27,13 +27,13 @@ from typing import Final
 
 from kvstore import manual
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
+from kvstore.handlers import admin_commands
+from kvstore.handlers.admin_commands import NodeRole
 from kvstore.node.joining import Caller, as_newcomer
 from kvstore.node.kept_log import KeptLog
 from kvstore.node.secret import ProofRule, SecretFile
-from kvstore.service import cluster_commands
-from kvstore.service.cluster_commands import NodeRole
+from kvstore.service.alarms import ANOTHER_CLUSTER
 from kvstore.service.service import Service
-from kvstore.service.troubles import ANOTHER_CLUSTER
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.passwords import PasswordFileError
@@ -114,7 +114,7 @@ class HealthChecks:
             self._watch_membership(me)
 
     def _watch_memory(self) -> None:
-        trouble = cluster_commands.memory_trouble(self._service.store, self._service.settings)
+        trouble = admin_commands.memory_trouble(self._service.store, self._service.settings)
         if bool(trouble) != bool(self._memory_trouble):
             log.warning("%s", trouble or "the data takes less than 80 % of --max-memory again")
         self._memory_trouble = trouble
@@ -126,7 +126,7 @@ class HealthChecks:
             return
         self._stranded_looks += 1
         if self._stranded_looks == STRANDED_LOOKS:
-            log.error("nothing is served: %s", cluster_commands.raft_trouble(status))
+            log.error("nothing is served: %s", admin_commands.raft_trouble(status))
 
     def _watch_databases(self) -> None:
         """Have as many as --databases says, as soon as all members know how."""
@@ -190,7 +190,7 @@ class HealthChecks:
         """Why the cluster does not take the new address, for a person; "" if it does."""
         if self._node.is_leader:  # the others would only send it back to its old address
             with suppress(KVError, RaftError):
-                cluster_commands.move(self._node, here)
+                admin_commands.move(self._node, here)
             return ""
         others = [m for m in self._node.membership.members if m.member_id != here.member_id]
         addresses = dict.fromkeys(

@@ -34,11 +34,11 @@ from typing import Final
 from kvstore.commands.lines import encode_line
 from kvstore.commands.requests import RequestParser
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
+from kvstore.handlers import admin_commands
 from kvstore.node import unused_data
 from kvstore.node.host import is_being_restored, recorded_ports
 from kvstore.protocol.parser import Item
 from kvstore.protocol.resp import encode_reply
-from kvstore.service import cluster_commands
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
 from kvstore.state.state_file import StateDb
@@ -140,7 +140,7 @@ class Caller:
         if me.witness and "MEMBER LIST" in str(
             answer.get("message")
         ):  # the usage of older programs
-            return {"code": BusyError.code, "message": cluster_commands.NO_WITNESS_YET}
+            return {"code": BusyError.code, "message": admin_commands.NO_WITNESS_YET}
         primary = answer.get("primary")
         if answer.get("code") == "NOT_PRIMARY" and isinstance(primary, dict) and redirects:
             next_address = Address(str(primary["host"]), int(primary["port"]))
@@ -363,7 +363,7 @@ class Lobby:
         words = [word.upper() for word in item]
         if words in ([b"STATUS"], [b"CLUSTER"]):
             identity = Identity("", self.me.member_id, self.me.node_id)
-            fields = cluster_commands.waiting_fields(
+            fields = admin_commands.waiting_fields(
                 identity, self.waits_for, self.settings, self._began_s
             )
             if language == "lines":

@@ -13,13 +13,13 @@ from kvstore.commands import registry
 from kvstore.commands.dispatch import check, check_words
 from kvstore.data.keys import databases_of
 from kvstore.errors import BadRequestError, KVError, NotYetKnownError
+from kvstore.handlers import witness_commands
+from kvstore.handlers.script_commands import NOT_IN_LINES
 from kvstore.protocol.arguments import SubcommandError
 from kvstore.protocol.command import Command
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import Argv
-from kvstore.service import witness
-from kvstore.service.clients import Client
-from kvstore.service.script_commands import NOT_IN_LINES
+from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.libraries import find_function, split_shebang
 from kvstore.state.store import LIBRARIES
@@ -54,7 +54,9 @@ def allowed(client: Client, item: Item) -> Command | KVError:
         return BadRequestError(NOT_IN_LINES)
     if not client.may_all and (refusal := client.service.access.refusal(client, command, item)):
         return refusal
-    if client.service.settings.witness and (refusal := witness.refusal(client, command, item)):
+    if client.service.settings.witness and (
+        refusal := witness_commands.refusal(client, command, item)
+    ):
         return refusal
     if command.node_subcommands and item[1].upper() in command.node_subcommands:
         return command.of_node

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from kvstore.commands import registry
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PLAIN
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 
 
 def arrived(client: Client, requests: Sequence[Item]) -> None:

@@ -56,7 +56,7 @@ from kvstore.server.arrival import arrived
 from kvstore.server.executor import Executor
 from kvstore.server.pipeline import begun_transaction
 from kvstore.server.request import Request
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.sockets import leaves_unread, receive_some, sends_soon
 from kvstore.state.store import Result

@@ -17,7 +17,7 @@ from kvstore.protocol.replies import (
     SimpleString,
     reply_size_bytes,
 )
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.state.handover import StoppedError
 from kvstore.state.store import Result
 

@@ -23,7 +23,7 @@ from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
 from kvstore.server.admission import has_wrong_arguments
 from kvstore.server.encoding import as_told
 from kvstore.server.request import NOT_DONE, Request
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.service import Service
 
 # The types of most replies. None of them is an error.

@@ -10,11 +10,11 @@ from kvstore.commands.change_messages import Form, encode_error
 from kvstore.errors import BadRequestError, ChangesGoneError, KVError
 from kvstore.feeds.change_feed import Watcher
 from kvstore.feeds.output_buffers import Outbox
+from kvstore.handlers.follow_commands import begin_to_follow, parse_since, tell_changes
 from kvstore.protocol.arguments import parse_database
 from kvstore.server.executor import Executor
 from kvstore.server.http_request import HttpRequest, RefusedError
-from kvstore.service.clients import Client
-from kvstore.service.feed_commands import begin_to_follow, parse_since, tell_changes
+from kvstore.service.client import Client
 
 STREAM_HEADERS: Final = (
     b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\nCache-Control: no-store\r\n"

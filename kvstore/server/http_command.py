@@ -25,7 +25,7 @@ from kvstore.server.arrival import arrived
 from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
 from kvstore.server.http_request import READ_S, HttpRequest, RefusedError
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 
 BODY_DIGITS_MAX: Final = 6  # so it has less than 1 MB

@@ -31,11 +31,11 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
+from kvstore.handlers import admin_commands
 from kvstore.server import http_changes, http_command
 from kvstore.server.http_request import READ_S, HttpRequest, RefusedError
 from kvstore.server.places import Place, Port
-from kvstore.service import cluster_commands
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
 from raft.transport.tls import HELLO_BYTE, Certificates
@@ -176,7 +176,7 @@ class _Handler(HttpRequest):
     def _status(self) -> None:
         client = self.require(b"CLUSTER")
         service = self.service
-        fields = cluster_commands.cluster_fields(service)
+        fields = admin_commands.cluster_fields(service)
         fields["user"] = client.user.name if client.user else ""
         fields["http_port"] = service.settings.http_port
         fields["clients"] = len(service.clients)
@@ -193,7 +193,7 @@ class _Handler(HttpRequest):
             text = "too many backups are under way: try again later"
             raise RefusedError(HTTPStatus.SERVICE_UNAVAILABLE, text)
         try:
-            reader = cluster_commands.open_copy(service.node, service.machine)
+            reader = admin_commands.open_copy(service.node, service.machine)
         except KVError as error:
             service.backups.release()
             is_full = isinstance(error, NoSpaceError)

@@ -29,10 +29,10 @@ from typing import Final, Protocol
 from kvstore.access.access import is_loopback
 from kvstore.commands import registry
 from kvstore.errors import AccessError
+from kvstore.handlers import witness_commands
 from kvstore.server.connection import RECEIVE_BYTES, STALL_S
 from kvstore.server.places import Place
-from kvstore.service import witness
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
 from raft.transport.sockets import configure
@@ -151,7 +151,7 @@ class HttpRequest(BaseHTTPRequestHandler):
             status = HTTPStatus.FORBIDDEN if known else HTTPStatus.UNAUTHORIZED
             raise RefusedError(status, str(refusal))
         if self.service.settings.witness and (
-            refusal := witness.refusal(client, registry.lookup(words), words)
+            refusal := witness_commands.refusal(client, registry.lookup(words), words)
         ):
             raise RefusedError(HTTPStatus.MISDIRECTED_REQUEST, str(refusal))
         return client

@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from kvstore.service.cluster_commands import NodeRole, cluster_fields
-from kvstore.service.info_memory import resident_bytes
+from kvstore.handlers.admin_commands import NodeRole, cluster_fields
+from kvstore.handlers.info import resident_bytes
 from kvstore.service.service import Service
-from kvstore.service.statistics import Statistics
+from kvstore.service.stats import Statistics
 from kvstore.state.memory import data_bytes_max
 from kvstore.version import PROGRAM
 from raft.status import MemberStatus, NodeStatus

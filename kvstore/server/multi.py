@@ -19,7 +19,7 @@ from kvstore.protocol.resp import error_text
 from kvstore.server import admission, ending
 from kvstore.server.replicated_state import ReplicatedState
 from kvstore.server.request import Request, Transaction
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.proposals import with_id
 from kvstore.state.payload import IN_DATABASE
 from kvstore.state.transactions import (

@@ -19,7 +19,7 @@ from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import Argv
 from kvstore.server.admission import admit, allowed
 from kvstore.server.request import Mixed, Request, Together, Way, WholeTransaction
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.proposals import with_id
 from kvstore.state.transactions import CommandQueue
 from kvstore.version import STEPS_LEVEL

@@ -19,7 +19,7 @@ import time
 from typing import Final
 
 from kvstore.node.task_limit import TaskLimit
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.settings.open_files import is_one_of_the_last
 from raft.transport.sockets import LISTEN_BACKLOG, bind, cut
 from raft.transport.tls import TlsSocket

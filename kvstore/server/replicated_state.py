@@ -31,7 +31,7 @@ from kvstore.scripts.job import Outcome
 from kvstore.server import admission, ending, work
 from kvstore.server.request import Request, Transaction
 from kvstore.server.work import Unread
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.state.store import Result
 from kvstore.state.upkeep import clock_due
 from kvstore.version import USERS_LEVEL

@@ -16,7 +16,7 @@ from kvstore.errors import KVError, MovedAwayError
 from kvstore.feeds.deliveries import Delivery
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import OK, Argv, Later, Reply, SimpleString
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.state.handover import StoppedError
 from kvstore.state.payload import PLAIN, Write
 from kvstore.state.store import Result

@@ -13,8 +13,8 @@ from kvstore.errors import KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.service.client_pause import Pause
 from kvstore.service.memory_limit import MemoryLimit
-from kvstore.service.pause import Pause
 from kvstore.state.payload import (
     IN_DATABASE,
     PLAIN,

@@ -1,7 +1,7 @@
 """The slow log: commands that kept the store busy.
 
 Where the log of the cluster holds a client's command within another one, only the client's is shown. Every node
-does the writes of that log, and notes the slow ones: ``kvstore/service/diagnosis_commands.py`` shows each once.
+does the writes of that log, and notes the slow ones: ``kvstore/handlers/diagnostic_commands.py`` shows each once.
 """
 
 from __future__ import annotations

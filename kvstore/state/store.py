@@ -101,7 +101,7 @@ CHANGES_KEPT: Final = b"changes kept"
 DATABASES_AGREED: Final = b"databases"
 # and this has a number for each member, for the ids of its clients (``kvstore/state/client_places.py``),
 CLIENT_PLACES: Final = b"client places"
-# and this has what CONFIG SET has set for all nodes (``kvstore/service/common_settings.py``),
+# and this has what CONFIG SET has set for all nodes (``kvstore/handlers/cluster_config.py``),
 SETTINGS: Final = b"settings"
 # and what the primary has to do for a client at another node follows this.
 JOB: Final = b"job "

@@ -21,7 +21,7 @@ from raft.core.membership import MemberId, Membership
 from raft.core.messages import Program
 
 PURGE_KEYS_MAX: Final = 500  # by one PURGE, which takes some ms: all clients wait meanwhile
-# One of the cluster's own texts: the member id that ``kvstore/service/announced.py`` is about.
+# One of the cluster's own texts: the member id that ``kvstore/handlers/advertised_master.py`` is about.
 ANNOUNCED_MASTER: Final = b"announced master"
 
 

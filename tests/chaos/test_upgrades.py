@@ -11,10 +11,10 @@ from typing import Final
 
 import pytest
 
+from kvstore.handlers.admin_commands import NO_WITNESS_YET
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import free_ports
 from kvstore.manager.reports import silent
-from kvstore.service.cluster_commands import NO_WITNESS_YET
 from kvstore.version import PROGRAM
 from tests.chaos.links import INSIDE, Network
 from tests.chaos.plain import PlainClients

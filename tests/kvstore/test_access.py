@@ -23,8 +23,8 @@ from kvstore.protocol.resp import encode_request
 from kvstore.server import work
 from kvstore.server.listener import TCPServer
 from kvstore.server.request import Request
-from kvstore.service.clients import Client
-from kvstore.service.link import Link
+from kvstore.service.client import Client
+from kvstore.service.client_socket import Link
 from kvstore.service.service import Service
 from kvstore.state.payload import encode_payload
 from kvstore.state.store import USER

@@ -12,8 +12,8 @@ import pytest
 from kvstore.errors import BadRequestError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv
 from kvstore.server.listener import TCPServer
-from kvstore.service import all_nodes
-from kvstore.service.all_nodes import ASK, PIECE_BYTES, AllNodes, Question
+from kvstore.service import cluster_query
+from kvstore.service.cluster_query import ASK, PIECE_BYTES, AllNodes, Question
 from kvstore.state.payload import decode_words, encode_payload
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
@@ -83,17 +83,17 @@ class Wire:
 
 @pytest.fixture
 def wire(monkeypatch: pytest.MonkeyPatch) -> Wire:
-    monkeypatch.setattr(all_nodes, "LIMIT_S", PATIENCE_S)
+    monkeypatch.setattr(cluster_query, "LIMIT_S", PATIENCE_S)
     return Wire()
 
 
 @pytest.fixture
 def question() -> Iterator[Callable[..., Question]]:
     """Makes questions that no other test knows."""
-    before = {*all_nodes._QUESTIONS}
+    before = {*cluster_query._QUESTIONS}
     yield Question
-    for name in {*all_nodes._QUESTIONS} - before:
-        del all_nodes._QUESTIONS[name]
+    for name in {*cluster_query._QUESTIONS} - before:
+        del cluster_query._QUESTIONS[name]
 
 
 def _name(service: Any, words: Argv) -> Argv:
@@ -142,7 +142,7 @@ def test_node_that_hangs_then_it_is_named_and_waited_for_once(
     name = question("NAME", _name)
 
     with monkeypatch.context() as patch:
-        patch.setattr(all_nodes, "LIMIT_S", 0.01)
+        patch.setattr(cluster_query, "LIMIT_S", 0.01)
         for _ in range(3):
             answers = wire.nodes["node1"].ask(name)
             assert (len(answers.found), answers.missing) == (2, ["node3"])
@@ -161,7 +161,7 @@ def test_question_whose_time_is_over_then_nothing_is_done(
         monkeypatch.context() as patch,
         pytest.raises(OutcomeUnknownError, match="node3 did not answer"),
     ):
-        patch.setattr(all_nodes, "LIMIT_S", 0.01)
+        patch.setattr(cluster_query, "LIMIT_S", 0.01)
         wire.nodes["node1"].find(question("COUNT", _count), b"node3")
 
     wire.now_ms += 60_000
@@ -214,7 +214,7 @@ def test_question_that_a_node_does_not_know_or_fails_at_then_it_is_missing(
     assert sorted(answers.missing) == ["node2", "node3"]
 
     newer = question("NEWER", _name)
-    all_nodes._QUESTIONS.clear()
+    cluster_query._QUESTIONS.clear()
     assert sorted(wire.nodes["node1"].ask(newer).missing) == ["node2", "node3"]
 
 
@@ -270,7 +270,7 @@ def test_answer_that_takes_long_then_signs_come_before_it(
     wire: Wire, question: type[Question], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever hears one waits on. A busy node needs a while to list ten thousand clients."""
-    monkeypatch.setattr(all_nodes, "SIGN_S", 0.0)
+    monkeypatch.setattr(cluster_query, "SIGN_S", 0.0)
     asking, parts = wire.nodes["node1"], list[bytes]()
     hear = asking.hear_answer
 
@@ -297,7 +297,7 @@ def test_node_that_was_restarted_then_no_answer_to_its_former_life_counts(wire: 
 def test_question_that_nobody_can_read_then_the_next_one_is_answered(
     wire: Wire, question: type[Question]
 ) -> None:
-    piece = all_nodes._Piece("node1", b"0", wire.now_ms + 1000, 0, 1, b"no words")
+    piece = cluster_query._Piece("node1", b"0", wire.now_ms + 1000, 0, 1, b"no words")
     wire._hear("node2", piece.encode(ASK))
 
     assert wire.nodes["node1"].ask(question("NAME", _name)).missing == []

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from kvstore.server.listener import TCPServer
-from kvstore.server.metrics import exposition
-from kvstore.service.announced import (
+from kvstore.handlers.advertised_master import (
     CUT_OFF_S,
     DEAD_S,
     Announcer,
     as_told,
     without_other_learners,
 )
-from kvstore.service.discovery import known_primary
+from kvstore.handlers.discovery_commands import known_primary
+from kvstore.server.listener import TCPServer
+from kvstore.server.metrics import exposition
 from kvstore.state.upkeep import ANNOUNCED_MASTER, announcement
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, MemberId

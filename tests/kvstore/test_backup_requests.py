@@ -9,7 +9,7 @@ from unittest.mock import Mock, call
 import pytest
 
 from kvstore.errors import NoPrimaryError
-from kvstore.service.cluster_commands import backup, open_copy
+from kvstore.handlers.admin_commands import backup, open_copy
 from raft.core.errors import NoLeaderError
 
 

@@ -12,10 +12,10 @@ import redis
 
 from kvstore.errors import KVError
 from kvstore.feeds.recent_changes import RecentChanges
+from kvstore.handlers.config_parameters import FOR_ALL_NODES, PARAMETERS
 from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
-from kvstore.service.parameters import FOR_ALL_NODES, PARAMETERS
-from kvstore.service.redis_settings import SETTABLE
+from kvstore.service.redis_config import SETTABLE
 from kvstore.state.payload import encode_payload, encode_words
 from kvstore.state.store import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
@@ -171,7 +171,7 @@ def test_info_when_config_set_is_not_answered_yet_then_it_waits(
         follow()
 
     server.service.machine.on_settings = connect_again
-    with patch("kvstore.service.live_settings.EARLIER_S_MAX", 60):
+    with patch("kvstore.service.runtime_config.EARLIER_S_MAX", 60):
         client.config_set("notify-keyspace-events", "Exe")
         threads[0].join()
 

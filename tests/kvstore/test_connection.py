@@ -26,7 +26,7 @@ from kvstore.server.connection import Connection, State
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
 from kvstore.server.places import ACCEPT_PAUSE_S
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.state.payload import encode_payload
 from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.version import PROGRAM

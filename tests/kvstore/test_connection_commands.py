@@ -7,11 +7,11 @@ import socket
 import pytest
 import redis
 
+from kvstore.handlers.connection_commands import NAME_BYTES_MAX
 from kvstore.protocol.resp import encode_request
 from kvstore.server.executor import answer_peer
 from kvstore.server.listener import TCPServer
-from kvstore.service.connection_commands import NAME_BYTES_MAX
-from kvstore.service.pause import Pause
+from kvstore.service.client_pause import Pause
 from kvstore.version import PROGRAM
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, connect

@@ -15,8 +15,8 @@ from kvstore.feeds import deliveries as feeds_deliveries
 from kvstore.feeds.deliveries import Delivery
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
-from kvstore.service.clients import Client
-from kvstore.service.unread import UnreadElements
+from kvstore.service.client import Client
+from kvstore.service.unacked_pops import UnreadElements
 from kvstore.version import PROGRAM
 from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import Pending

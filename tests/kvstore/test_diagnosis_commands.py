@@ -310,7 +310,7 @@ def test_write_when_it_takes_long_then_the_log_says_so(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A busy machine is enough for that, in the tests too."""
-    monkeypatch.setattr("kvstore.service.statistics.SLOW_WRITE_S", 0.0)
+    monkeypatch.setattr("kvstore.service.stats.SLOW_WRITE_S", 0.0)
 
     with client_of(server) as client:
         client.set("k", "v")

@@ -17,7 +17,7 @@ from kvstore.access.users import new_user, with_rules
 from kvstore.manager.ports import free_ports
 from kvstore.server.http_port import HttpPort
 from kvstore.server.places import PLACES_MAX, Place
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.settings.parsing import parse_settings
 from kvstore.shards import SLOTS, Shard, ShardNode
 from kvstore.state.handover import HANDOVER, Handover

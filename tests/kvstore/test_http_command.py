@@ -123,7 +123,7 @@ def test_element_when_it_was_read_then_it_does_not_come_back(
     def has_arrived(sock: socket.socket) -> bool:
         return sock.fileno() >= 0 and lasts(sock, 0.0)
 
-    monkeypatch.setattr("kvstore.service.link.has_arrived", has_arrived)
+    monkeypatch.setattr("kvstore.service.client_socket.has_arrived", has_arrived)
     sock = wait(port, "BLPOP", "jobs3", "0")
     assert do(port, "RPUSH", "jobs3", "1") == 1
     assert value(sock) == ["jobs3", "1"]

@@ -10,7 +10,7 @@ import redis
 
 from kvstore.feeds.output_buffers import Flow
 from kvstore.server.listener import TCPServer
-from kvstore.service.statistics import Excess
+from kvstore.service.stats import Excess
 from kvstore.state.libraries import Function, Library, encode_libraries
 from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM

@@ -16,6 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.errors import AccessError
+from kvstore.handlers.admin_commands import move
 from kvstore.node import joining
 from kvstore.node.joining import (
     Caller,
@@ -27,7 +28,6 @@ from kvstore.node.joining import (
     objection_to_founding,
     open_identity,
 )
-from kvstore.service.cluster_commands import move
 from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import parse_settings

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import pytest
 
-from kvstore.service.cluster_commands import backup
+from kvstore.handlers.admin_commands import backup
 from kvstore.state import snapshots as state_snapshots
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine

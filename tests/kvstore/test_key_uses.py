@@ -14,7 +14,7 @@ from kvstore.commands.used_keys import note_run
 from kvstore.data.engine import key_access
 from kvstore.data.engine.key_access import KeyUses
 from kvstore.server.listener import TCPServer
-from kvstore.service.key_uses import UseNotices
+from kvstore.service.access_gossip import UseNotices
 from kvstore.state.payload import decode_words
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM

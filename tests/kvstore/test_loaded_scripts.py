@@ -69,13 +69,13 @@ def test_scripts_when_there_are_too_many_then_those_go_that_were_loaded_first(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr("kvstore.service.script_commands.SCRIPTS_MAX", 2)
+    monkeypatch.setattr("kvstore.handlers.script_commands.SCRIPTS_MAX", 2)
     with client_of(server) as client:
         names = [client.script_load(script(text)[0]) for text in ("a", "b", "", "c")]
         server.service.scripts.cache.clear()
         assert client.script_exists(*names) == [False, False, True, True]
 
-        monkeypatch.setattr("kvstore.service.script_commands.SCRIPTS_BYTES_MAX", 100)
+        monkeypatch.setattr("kvstore.handlers.script_commands.SCRIPTS_BYTES_MAX", 100)
         client.script_load(script("x" * 90)[0])
         server.service.scripts.cache.clear()
         assert client.script_exists(*names) == [False] * 4

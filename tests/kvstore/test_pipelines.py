@@ -29,7 +29,7 @@ from kvstore.server.connection import Connection, State
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
 from kvstore.server.replicated_state import HOLD_S
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.payload import decode_payload
 from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL

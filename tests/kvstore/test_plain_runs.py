@@ -32,7 +32,7 @@ from kvstore.protocol.resp import (
 )
 from kvstore.server import work
 from kvstore.server.request import Request
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.state.payload import (
     BATCH_BYTES_MAX,
     PLAIN,

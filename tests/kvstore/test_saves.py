@@ -14,7 +14,7 @@ import redis
 
 from kvstore.client.rdb_file import records
 from kvstore.server.listener import TCPServer
-from kvstore.service.saves import parse_points
+from kvstore.service.rdb_saves import parse_points
 from kvstore.state import rdb_snapshot
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM

@@ -31,7 +31,7 @@ from kvstore.scripts import scripts
 from kvstore.scripts.job import Job
 from kvstore.scripts.runner import TURN_BYTES_MAX
 from kvstore.server.listener import TCPServer
-from kvstore.service import statistics
+from kvstore.service import stats as stats_module
 from kvstore.state.payload import IN_DATABASE
 from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
@@ -133,7 +133,7 @@ def test_script_that_fails_then_it_is_counted_as_other_errors_are(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By its first word, alone, and among other requests. Scripts can't make up words without end."""
-    monkeypatch.setattr(statistics, "ERROR_COUNTS_MAX", 2)
+    monkeypatch.setattr(stats_module, "ERROR_COUNTS_MAX", 2)
     client = connect()
     client.config_resetstat()
     for _ in range(2):

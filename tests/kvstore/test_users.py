@@ -11,11 +11,11 @@ from kvstore.access.users import Denial, User, default_user, from_text, new_user
 from kvstore.commands import registry
 from kvstore.commands.dispatch import check
 from kvstore.errors import BadRequestError
+from kvstore.handlers.handler_table import FUNCTIONS
+from kvstore.handlers.subcommands import Subcommands
 from kvstore.protocol import patterns
 from kvstore.protocol.patterns import Matcher
 from kvstore.protocol.redis_names import REDIS_ALONE
-from kvstore.service.node_commands import FUNCTIONS
-from kvstore.service.subcommands import Subcommands
 
 HASH = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4"  # of "pw"
 

@@ -1526,7 +1526,7 @@ MUTANTS: Final = (
     Mutant(
         "unread-element-lost",
         "an element stays with a client that is gone and has not read it",
-        "kvstore/service/unread.py",
+        "kvstore/service/unacked_pops.py",
         "            if was_reset or not (delivery.is_settled or self._link.has_arrived()):\n",
         "            if not (delivery.is_settled or self._link.has_arrived()):\n",
         "tests/kvstore/test_deliveries.py::test_reply_that_is_not_read_then_the_element_goes_back",

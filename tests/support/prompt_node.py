@@ -14,9 +14,9 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from kvstore.handlers import cluster_config
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
-from kvstore.service import common_settings
 from kvstore.service.service import Service
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.payload import encode_payload
@@ -202,7 +202,7 @@ def serving(node: PromptNode, directory: Path, *flags: str) -> Iterator[TCPServe
         if settings.unix_socket is not None:
             server.open_unix_socket(settings.unix_socket)
         service = Service(settings, node, node.machine)
-        common_settings.begin(service)
+        cluster_config.begin(service)
         server.serve(service, failures.append)
         yield server
         server.close_clients()

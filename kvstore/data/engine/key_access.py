@@ -1,6 +1,6 @@
 """When keys were used last, or how often: what OBJECT tells, and what a cache keeps.
 
-A node notes what its own clients use, and the nodes tell each other (``kvstore/service/key_uses.py``). So all
+A node notes what its own clients use, and the nodes tell each other (``kvstore/service/access_gossip.py``). So all
 of them know the same within a second, and nobody has to be asked.
 
 Rule 1: a key never looks idle for longer than it was. Where knowledge ends, IDLETIME counts from there, as Redis

@@ -1,7 +1,7 @@
 """CLIENT LIST, KILL and UNBLOCK: what a client can see of the others, and do to them, whichever node they are at.
 
-The node that is asked checks the words, and then asks the others: see ``kvstore/service/all_nodes.py``. The rules
-for these functions are those of ``kvstore/service/server_commands.py``.
+The node that is asked checks the words, and then asks the others: see ``kvstore/service/cluster_query.py``. The rules
+for these functions are those of ``kvstore/handlers/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import Final
 
 from kvstore.commands.blocking import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError
+from kvstore.handlers.subcommands import check_words
 from kvstore.protocol.arguments import parse_int, printable, syntax_error, whole_text
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, Verbatim
-from kvstore.service.all_nodes import Question, unknown_at
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question, unknown_at
 from kvstore.service.service import Service
-from kvstore.service.subcommands import check_words
 
 Filter = Callable[[Client], bool]
 

@@ -1,6 +1,6 @@
 """SUBSCRIBE and its relatives, PUBLISH, PUBSUB.
 
-One function for each, as in ``kvstore/service/server_commands.py``. Those of SUBSCRIBE answer by pushes, a
+One function for each, as in ``kvstore/handlers/server_commands.py``. Those of SUBSCRIBE answer by pushes, a
 confirmation for each channel, and return None. ``kvstore/feeds/pubsub.py`` knows who listens to what.
 """
 
@@ -13,13 +13,13 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.feeds.pubsub import Kind
+from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.service.all_nodes import Question
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
-from kvstore.service.subcommands import Subcommand, Subcommands, check_words
 
 
 def _subscribe(kind: Kind, client: Client, argv: Argv) -> Reply:

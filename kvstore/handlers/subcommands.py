@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import fits, printable, wrong_arity, wrong_subcommand
 from kvstore.protocol.replies import Argv, Reply, SimpleString
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 
 
 def check_words(argv: Argv, words_max: int) -> None:

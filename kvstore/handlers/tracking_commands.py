@@ -1,6 +1,6 @@
 """CLIENT TRACKING and what belongs to it. ``kvstore/feeds/tracking.py`` tells the clients.
 
-The rules for these functions are those of ``kvstore/service/server_commands.py``, the errors Redis'.
+The rules for these functions are those of ``kvstore/handlers/server_commands.py``, the errors Redis'.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from kvstore.errors import BadRequestError
 from kvstore.feeds.tracking_table import Mode
 from kvstore.protocol.arguments import parse_int, printable, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
-from kvstore.service.all_nodes import Question, unknown_at
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question, unknown_at
 from kvstore.service.service import Service
 from raft.core.membership import MemberId
 

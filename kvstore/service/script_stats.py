@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from kvstore.feeds.monitor import Monitors
 from kvstore.scripts.observer import Call, Calls
-from kvstore.service.statistics import Statistics
+from kvstore.service.stats import Statistics
 from kvstore.state.state_machine import StoreMachine
 
 

@@ -2,9 +2,9 @@
 
 Any node answers about itself. Only the primary can change who belongs to the cluster.
 
-As in ``kvstore/service/server_commands.py`` each command is a function, called on the thread of the client
+As in ``kvstore/handlers/server_commands.py`` each command is a function, called on the thread of the client
 that sent it. FUNCTIONS, at the end, has them by name, but for two: the answer to BACKUP is a stream,
-and ``kvstore/service/discovery.py`` has CLUSTER, whose subcommands are those of Redis.
+and ``kvstore/handlers/discovery_commands.py`` has CLUSTER, whose subcommands are those of Redis.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings

@@ -1,6 +1,6 @@
 """AUTH and ACL.
 
-The rules for these functions are those of ``kvstore/service/server_commands.py``. The users themselves are in
+The rules for these functions are those of ``kvstore/handlers/server_commands.py``. The users themselves are in
 ``kvstore/access/users.py``. SETUSER and DELUSER work out on the primary what becomes of a user, and the log
 gets just that: no password, and nothing that two versions could read in two ways.
 """
@@ -19,13 +19,13 @@ from kvstore.access.command_rules import CATEGORIES, categories_of
 from kvstore.access.users import User, new_user, with_rules
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, NotYetKnownError
+from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
 from kvstore.protocol.arguments import parse_int, printable, syntax_error, whole_text, word_of
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
-from kvstore.service.all_nodes import Question
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
-from kvstore.service.subcommands import Subcommand, Subcommands, check_words
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.payload import decode_words, encode_words
 from kvstore.state.store import USER

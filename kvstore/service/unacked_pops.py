@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.feeds.deliveries import Deliveries, Delivery
-from kvstore.service.link import Link
+from kvstore.service.client_socket import Link
 
 
 class UnreadElements:

@@ -1,6 +1,6 @@
 """Commands about a connection, such as PING and CLIENT.
 
-The rules for these functions are those of ``kvstore/service/server_commands.py``.
+The rules for these functions are those of ``kvstore/handlers/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -11,6 +11,11 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvstore.errors import BadRequestError, TooLargeError
+from kvstore.handlers import client_commands
+from kvstore.handlers import tracking_commands as tracking
+from kvstore.handlers.advertised_master import told_status
+from kvstore.handlers.discovery_commands import is_serving_primary
+from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
 from kvstore.protocol.arguments import (
     parse_database,
     parse_timeout_ms,
@@ -24,12 +29,7 @@ from kvstore.protocol.replies import (
     SimpleString,
     Verbatim,
 )
-from kvstore.service import other_clients
-from kvstore.service import tracking_commands as tracking
-from kvstore.service.announced import told_status
-from kvstore.service.clients import Client
-from kvstore.service.discovery import is_serving_primary
-from kvstore.service.subcommands import Subcommand, Subcommands, check_words
+from kvstore.service.client import Client
 
 # redis-py and Jedis keep what they read only if HELLO says this, or more (docs/adr/0025).
 HELLO_VERSION: Final = b"7.4.0"
@@ -218,13 +218,13 @@ client_: Final = Subcommands(
         -3,
         "Closes connections, to any node, that match: ID, ADDR, LADDR, USER, MAXAGE, TYPE normal|pubsub|replica; SKIPME"
         " no: this one too.",
-        other_clients.kill,
+        client_commands.kill,
     ),
     Subcommand(
         "LIST [TYPE <type>|ID <id> ...]",
         -2,
         "Lists the clients of all nodes. laddr is the address of the node.",
-        other_clients.list_,
+        client_commands.list_,
     ),
     Subcommand(
         "NO-EVICT ON|OFF",
@@ -257,7 +257,7 @@ client_: Final = Subcommands(
         "UNBLOCK <id> [TIMEOUT|ERROR]",
         -3,
         "Ends the blocking command of a client at any node.",
-        other_clients.unblock,
+        client_commands.unblock,
     ),
     Subcommand("UNPAUSE", 2, "Ends a PAUSE.", _unpause),
 )

@@ -17,11 +17,11 @@ from kvstore.errors import (
     NoPrimaryError,
     WitnessError,
 )
+from kvstore.handlers.admin_commands import raft_trouble
+from kvstore.handlers.advertised_master import told_status
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv
-from kvstore.service.announced import told_status
-from kvstore.service.clients import Client
-from kvstore.service.cluster_commands import raft_trouble
+from kvstore.service.client import Client
 
 _ANSWERED: Final = with_rules(
     ASKER,

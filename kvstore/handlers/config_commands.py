@@ -1,6 +1,6 @@
 """CONFIG: reads and changes the settings.
 
-``kvstore/service/parameters.py`` has the table of them. Flags and --config FILE (``kvstore/settings/config.py``)
+``kvstore/handlers/config_parameters.py`` has the table of them. Flags and --config FILE (``kvstore/settings/config.py``)
 say what a node starts with.
 """
 
@@ -12,16 +12,16 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvstore.errors import BadRequestError, NotYetKnownError
+from kvstore.handlers import cluster_config
+from kvstore.handlers.config_parameters import FOR_ALL_NODES, PARAMETERS, Put, checked, value_of
+from kvstore.handlers.subcommands import Subcommand, Subcommands
 from kvstore.protocol.arguments import printable, syntax_error
 from kvstore.protocol.patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply
-from kvstore.service import common_settings
-from kvstore.service.all_nodes import Question
-from kvstore.service.clients import Client
-from kvstore.service.parameters import FOR_ALL_NODES, PARAMETERS, Put, checked, value_of
-from kvstore.service.redis_settings import NEWER_NAMES
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question
+from kvstore.service.redis_config import NEWER_NAMES
 from kvstore.service.service import Service
-from kvstore.service.subcommands import Subcommand, Subcommands
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ def _set(client: Client, argv: Argv) -> Reply:
 def _change_everywhere(client: Client, new: Mapping[str, bytes | None]) -> bool:
     """False: as long as a member runs an older version, each node has values of its own."""
     try:
-        if common_settings.change(client.service, new):
+        if cluster_config.change(client.service, new):
             by = client.user.name if client.user else ""
             names, host = " ".join(new), client.link.address
             log.info("settings of all nodes changed names=%s by=%s from=%s", names, by, host)
@@ -134,7 +134,7 @@ def _reset_statistics(client: Client, argv: Argv) -> Reply:
 
 def _rewrite(client: Client, argv: Argv) -> Reply:
     """There is nothing to write: what was set for all nodes is kept in any case."""
-    if names := common_settings.forgotten_names(client.service):
+    if names := cluster_config.forgotten_names(client.service):
         raise BadRequestError(
             f"{', '.join(names)}: the new value holds until this node stops. To keep it, set it where "
             "the node is started. All else that CONFIG SET has changed is kept"

@@ -2,7 +2,7 @@
 
 To a Sentinel-aware client every node is a Sentinel, and all of them watch one master. To a
 Cluster-aware client the nodes are a Redis Cluster with one shard, which has all slots. The master is
-the announced one, or the primary: see ``kvstore/service/announced.py``.
+the announced one, or the primary: see ``kvstore/handlers/advertised_master.py``.
 
 Rule 1: a node that leads names itself only while it can serve. Another one may lead by now.
 Rule 2: Sentinel's clients are told of replicas only if every node serves every client. They would
@@ -23,14 +23,14 @@ from typing import Final
 
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError
+from kvstore.handlers import admin_commands
+from kvstore.handlers.advertised_master import settled_status, told_status
+from kvstore.handlers.subcommands import Subcommand, Subcommands
 from kvstore.protocol.arguments import parse_int, printable
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
 from kvstore.protocol.request_checks import SWITCH_CHANNEL
-from kvstore.service import cluster_commands
-from kvstore.service.announced import settled_status, told_status
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.service import Service
-from kvstore.service.subcommands import Subcommand, Subcommands
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
 from kvstore.shards import SLOTS, Shard, ShardNode
@@ -598,7 +598,7 @@ _CLUSTER: Final = Subcommands(
 def _cluster(client: Client, argv: Argv) -> Reply:
     """Without a subcommand, and in lines, this is a command of our own."""
     if len(argv) == 1 or client.language == "lines":
-        return cluster_commands.cluster(client, argv)
+        return admin_commands.cluster(client, argv)
     return _CLUSTER(client, argv)
 
 

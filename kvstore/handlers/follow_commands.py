@@ -10,7 +10,7 @@ from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.change_feed import Watcher
 from kvstore.protocol.arguments import canonical_int
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.state.store import CHANGES_KEPT
 from kvstore.version import USERS_LEVEL
 

@@ -15,8 +15,8 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final
 
+from kvstore.handlers.config_parameters import FOR_ALL_NODES, FOR_THIS_NODE, checked, value_of
 from kvstore.protocol.arguments import printable
-from kvstore.service.parameters import FOR_ALL_NODES, FOR_THIS_NODE, checked, value_of
 from kvstore.service.service import Service
 from kvstore.state.payload import decode_words, encode_words
 from kvstore.state.store import SETTINGS

@@ -16,11 +16,11 @@ from kvstore.data.dump import encode_dump
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.value_export import read_content
 from kvstore.errors import BadRequestError, BusyError, MismatchError, NotYetKnownError
+from kvstore.handlers.subcommands import Subcommand, Subcommands
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
 from kvstore.service.service import Service
-from kvstore.service.subcommands import Subcommand, Subcommands
 from kvstore.shards import parse_shards
 from kvstore.state.handover import HANDOVER, Handover
 from kvstore.version import HANDOVER_LEVEL

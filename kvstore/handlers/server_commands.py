@@ -18,23 +18,22 @@ from kvstore.access.users import key_flags
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.replicas import RdbFilter
-from kvstore.protocol.arguments import canonical_int, parse_int, printable, syntax_error
-from kvstore.protocol.command import Command
-from kvstore.protocol.patterns import glob_match
-from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
-from kvstore.service.announced import told_status
-from kvstore.service.clients import Client
-from kvstore.service.config_commands import config
-from kvstore.service.discovery import (
+from kvstore.handlers.advertised_master import told_status
+from kvstore.handlers.config_commands import config
+from kvstore.handlers.discovery_commands import (
     is_serving_primary,
     known_primary,
     offset_of,
     reached_secondaries,
 )
-from kvstore.service.info import info
-from kvstore.service.info_memory import memory_stats
-from kvstore.service.saves import FILE_NAME
-from kvstore.service.subcommands import Subcommand, Subcommands
+from kvstore.handlers.info import info, memory_stats
+from kvstore.handlers.subcommands import Subcommand, Subcommands
+from kvstore.protocol.arguments import canonical_int, parse_int, printable, syntax_error
+from kvstore.protocol.command import Command
+from kvstore.protocol.patterns import glob_match
+from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
+from kvstore.service.client import Client
+from kvstore.service.rdb_saves import FILE_NAME
 from kvstore.state.rdb_snapshot import Dialect
 from raft.core.errors import AskAgainError, NoLeaderError, RaftError
 

@@ -8,34 +8,34 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from kvstore.protocol.replies import Argv, Reply
-from kvstore.service import (
+from kvstore.handlers import (
     acl_commands,
-    cluster_commands,
+    admin_commands,
     connection_commands,
-    diagnosis_commands,
-    discovery,
-    feed_commands,
+    diagnostic_commands,
+    discovery_commands,
+    follow_commands,
     function_commands,
-    handover_commands,
+    migration_commands,
     pubsub_commands,
     script_commands,
     server_commands,
     wait_commands,
 )
-from kvstore.service.clients import Client
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.service.client import Client
 
 FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
     **acl_commands.FUNCTIONS,
     **connection_commands.FUNCTIONS,
     **server_commands.FUNCTIONS,
     **wait_commands.FUNCTIONS,
-    **diagnosis_commands.FUNCTIONS,
-    **cluster_commands.FUNCTIONS,
-    **discovery.FUNCTIONS,
+    **diagnostic_commands.FUNCTIONS,
+    **admin_commands.FUNCTIONS,
+    **discovery_commands.FUNCTIONS,
     **pubsub_commands.FUNCTIONS,
-    **feed_commands.FUNCTIONS,
+    **follow_commands.FUNCTIONS,
     **script_commands.FUNCTIONS,
     **function_commands.FUNCTIONS,
-    **handover_commands.FUNCTIONS,
+    **migration_commands.FUNCTIONS,
 }

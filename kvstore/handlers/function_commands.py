@@ -2,7 +2,7 @@
 
 The process for scripts loads a library first, and tells which functions it has. Then the libraries of the
 cluster change by an entry of the log, unless another change has come before: as users do, see
-``kvstore/service/acl_commands.py``.
+``kvstore/handlers/acl_commands.py``.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from kvstore.errors import BadRequestError
+from kvstore.handlers.script_commands import answer_in, check_flush, kill, run_job
+from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString
-from kvstore.service.all_nodes import Question
-from kvstore.service.clients import Client
-from kvstore.service.script_commands import answer_in, check_flush, kill, run_job
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
-from kvstore.service.subcommands import Subcommand, Subcommands, check_words
 from kvstore.state import libraries
 from kvstore.state.libraries import Library
 from kvstore.state.store import LIBRARIES

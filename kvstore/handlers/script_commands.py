@@ -12,14 +12,14 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError
+from kvstore.handlers.subcommands import Subcommand, Subcommands
 from kvstore.protocol.replies import OK, Argv, EncodedReply, Reply
 from kvstore.protocol.resp import ReplyParser
 from kvstore.scripts.job import Job, Outcome
 from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, sha_of, text_of
-from kvstore.service.all_nodes import Question
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
-from kvstore.service.subcommands import Subcommand, Subcommands
 from kvstore.state.payload import PLAIN
 from kvstore.state.state_machine import results_of
 from kvstore.state.store import SCRIPT, SCRIPTS_FLUSHED, KeyValueStore

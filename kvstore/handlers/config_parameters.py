@@ -1,6 +1,6 @@
 """The settings under Redis' names: how each is read and changed at this node.
 
-``kvstore/service/redis_settings.py`` has those that mean nothing here. ``kvstore/service/common_settings.py``
+``kvstore/service/redis_config.py`` has those that mean nothing here. ``kvstore/handlers/cluster_config.py``
 has a new value hold at all nodes.
 """
 
@@ -13,13 +13,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore.handlers.advertised_master import told_status
+from kvstore.handlers.discovery_commands import is_serving_primary, known_primary, sure_copies
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.notify import parse_classes, show_classes
 from kvstore.scripts.process import SCRIPT_S_MAX
-from kvstore.service.announced import told_status
 from kvstore.service.buffer_limits import parse_limits, show_limits
-from kvstore.service.discovery import is_serving_primary, known_primary, sure_copies
-from kvstore.service.redis_settings import (
+from kvstore.service.rdb_saves import FILE_NAME, parse_points
+from kvstore.service.redis_config import (
     FIXED,
     IMMUTABLE,
     INT32_MAX,
@@ -31,7 +32,6 @@ from kvstore.service.redis_settings import (
     parse_bytes,
     parse_number,
 )
-from kvstore.service.saves import FILE_NAME, parse_points
 from kvstore.service.service import Service
 from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
 from kvstore.settings.open_files import clients_allowed

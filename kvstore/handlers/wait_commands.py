@@ -4,7 +4,7 @@ Rule 1: only connected voters with data count. A witness, a learner and a dead n
 Rule 2: the node that the client talks to is "local". All others count as replicas, the primary too.
 Rule 3: WAITAOF counts a node only if its running process has said that it syncs its log.
 
-The functions run on the client's thread, as those of ``kvstore/service/server_commands.py`` do.
+The functions run on the client's thread, as those of ``kvstore/handlers/server_commands.py`` do.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from typing import Any, Final, cast
 
 from kvstore.commands.blocking import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError
+from kvstore.handlers.discovery_commands import sure_copies
 from kvstore.protocol.arguments import parse_int, parse_timeout_ms
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.request_checks import parse_waitaof
-from kvstore.service.all_nodes import Question
-from kvstore.service.clients import Client
-from kvstore.service.discovery import sure_copies
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from raft.core.membership import MemberId

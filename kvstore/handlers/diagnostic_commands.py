@@ -1,6 +1,6 @@
 """SLOWLOG, LATENCY, MONITOR and PFSELFTEST.
 
-The rules for these functions are those of ``kvstore/service/server_commands.py``.
+The rules for these functions are those of ``kvstore/handlers/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.hyperloglog import self_test
 from kvstore.errors import BadRequestError
+from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply, Verbatim
-from kvstore.service.all_nodes import Question
-from kvstore.service.clients import Client
+from kvstore.service.client import Client
+from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
-from kvstore.service.statistics import Timer
-from kvstore.service.subcommands import Subcommand, Subcommands, check_words
+from kvstore.service.stats import Timer
 from kvstore.state.payload import decode_words, encode_words
 from kvstore.state.slow_log import SlowCommand
 

@@ -19,9 +19,9 @@ from kvstore.feeds.tracking_table import Cache
 from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
-from kvstore.service.link import Link
+from kvstore.service.client_socket import Link
 from kvstore.service.service import Service
-from kvstore.service.unread import UnreadElements
+from kvstore.service.unacked_pops import UnreadElements
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.transactions import CommandQueue
 

@@ -1,0 +1,527 @@
+"""INFO: figures under Redis' names.
+
+Rule 1: each figure is true in Redis' meaning. What does not exist here is 0 if that is the truth, as for forks. All
+else is left out.
+Rule 2: this never asks another node, and takes no time for each key or client that a loop in C could not save:
+ioredis sends INFO at each connect. So only the sections that are wanted are made. It waits for CONFIG SET alone.
+
+Read on in ``info.py``, ``info.py`` and ``info.py``.
+
+Figures about memory, for INFO and MEMORY STATS.
+
+``used_memory`` is what ``--max-memory`` counts. Python does not tell what its allocator holds, so there are no
+``allocator_*``. Scripts have a process of their own, so there is no ``used_memory_lua``.
+
+The section Replication of INFO.
+
+``slave0`` and so on are the other members, and offsets are indexes of the log. ``attached_replica0`` and so on
+are replicas of other makers at this node, and so is what ``repl_backlog_*`` is kept for: both count bytes.
+
+What has become of requests, in the sections Commandstats, Errorstats and Latencystats of INFO.
+
+Requests of the same kind are timed together, so a command has the mean time of its kind. There are percentiles of
+all reads and of all writes alone: those of a command can't be told.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import resource
+import secrets
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Final
+
+from kvstore.commands.registry import COMMANDS
+from kvstore.feeds.pubsub import Kind
+from kvstore.handlers.admin_commands import NodeRole
+from kvstore.handlers.advertised_master import told_status
+from kvstore.handlers.discovery_commands import (
+    is_serving_primary,
+    known_primary,
+    offset_of,
+    reached_secondaries,
+    redis_id,
+)
+from kvstore.protocol.replies import Argv, Double, Reply, Verbatim
+from kvstore.service.client import Client
+from kvstore.service.service import REDIS_VERSION, Service
+from kvstore.service.stats import quantile_us
+from kvstore.state.libraries import decode_libraries
+from kvstore.state.memory import physical_bytes
+from kvstore.state.store import LIBRARIES
+from kvstore.version import PROGRAM
+from raft.core.membership import Member
+from raft.status import MemberStatus, NodeStatus
+from raft.util.histogram import Durations
+from raft.util.libc import IS_LINUX
+
+# As Redis' latency-tracking-info-percentiles, in thousandths.
+_PERCENTILES: Final = {"p50": 500, "p99": 990, "p99.9": 999}
+
+
+def command_stats(service: Service) -> Mapping[str, object]:
+    """A row for each command that was sent, and one for all reads and all writes."""
+    statistics = service.statistics
+    errors: Counter[str] = Counter()
+    for (name, _), count in list(statistics.error_counts.items()):
+        errors[name] += count
+    timers: dict[str, Durations] = {
+        "read": statistics.reads,
+        "write": statistics.writes,
+        "script": statistics.scripts,
+    }
+    rows: dict[str, object] = {}
+    done = statistics.command_counts.copy()
+    for name in sorted(done.keys() | errors.keys()):
+        command = COMMANDS.get(name.partition("|")[0])
+        if command is None:
+            continue
+        rejected = statistics.rejected_counts[name]
+        failed = errors[name] - rejected
+        calls = done[name] + failed
+        usec = 1e6 * statistics.busy_s.get(name, 0.0)
+        for flag, timer in timers.items():
+            if flag in command.flags:
+                usec = 1e6 * calls * timer.total_s / max(sum(timer.counts), 1)
+        rows[f"cmdstat_{name.lower()}"] = (
+            f"{_timed(calls, usec)},rejected_calls={rejected},failed_calls={failed}"
+        )
+    for name in ("read", "write"):
+        timer = timers[name]
+        rows[f"cmdstat_{name}"] = _timed(sum(timer.counts), 1e6 * timer.total_s)
+    return rows
+
+
+def _timed(calls: int, usec: float) -> str:
+    return f"calls={calls},usec={int(usec)},usec_per_call={usec / max(calls, 1):.2f}"
+
+
+def latency_stats(service: Service) -> Mapping[str, object]:
+    """How long the fastest half, the fastest 99 % and so on have taken at most, in microseconds."""
+    timers = {"read": service.statistics.reads, "write": service.statistics.writes}
+    return {
+        f"latency_percentiles_usec_{kind}": ",".join(
+            f"{name}={quantile_us(timer.counts, share):.3f}" for name, share in _PERCENTILES.items()
+        )
+        for kind, timer in timers.items()
+        if any(timer.counts)
+    }
+
+
+def error_stats(service: Service) -> Mapping[str, object]:
+    """How many errors began with each word."""
+    errors = sorted(service.statistics.errors().items())
+    return {f"errorstat_{word}": f"count={count}" for word, count in errors}
+
+
+_NO_ID: Final = "0" * 40
+
+
+def replication(service: Service) -> Mapping[str, object]:
+    """By the announced master: ioredis compares this with what SENTINEL says."""
+    status = told_status(service)
+    if is_serving_primary(status):
+        others = reached_secondaries(status)
+        rows: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
+        rows |= {f"slave{n}": _secondary(other, status) for n, other in enumerate(others)}
+    elif status.is_witness:  # load balancers send reads to whatever says "slave"
+        rows = {"role": "witness", "connected_slaves": 0}
+        rows |= _link(service, status, known_primary(status))
+    else:
+        rows = {"role": "slave"} | _link(service, status, known_primary(status))
+        rows |= {
+            "slave_read_repl_offset": status.last_index,
+            "slave_repl_offset": status.applied_index,
+            "slave_priority": 100 if status.is_voter else 0,  # 0: it never becomes the master
+            "slave_read_only": int(not service.serves_all),
+            "replica_announced": 1,
+            "connected_slaves": 0,
+        }
+    return rows | {
+        # The data of this cluster has one history, and so one name.
+        "master_replid": redis_id(status.identity.cluster_id),
+        "master_replid2": _NO_ID,
+        "master_repl_offset": status.commit_index,
+        "second_repl_offset": -1,
+        **_attached_replicas(service),
+    }
+
+
+def _secondary(other: MemberStatus, status: NodeStatus) -> str:
+    state = "online" if other.snapshot is None else "send_bulk"
+    lag = "" if other.silent_s is None else f",lag={int(other.silent_s)}"
+    return (
+        f"ip={other.member.host},port={other.member.port},state={state},"
+        f"offset={offset_of(other, status)}{lag}"
+    )
+
+
+def _link(service: Service, status: NodeStatus, primary: Member | None) -> dict[str, object]:
+    """What a secondary says of its link to the master."""
+    rows: dict[str, object] = {}
+    if primary is not None:
+        rows = {"master_host": primary.host, "master_port": primary.port}
+    # The announced master may not lead: then this node hears another one.
+    silent_s = {m.member: m.silent_s for m in status.members if m.silent_s is not None}
+    heard_s = silent_s.get(primary, min(silent_s.values(), default=-1)) if primary else -1
+    rows |= {
+        "master_link_status": "up" if primary else "down",
+        "master_last_io_seconds_ago": int(heard_s),
+        "master_sync_in_progress": int(service.node.driver.keeper.is_receiving),
+    }
+    if primary is None:
+        rows["master_link_down_since_seconds"] = int(service.node.driver.callers.leaderless_s)
+    return rows
+
+
+def _attached_replicas(service: Service) -> dict[str, object]:
+    """Replicas of other makers at this node: the rows above are about the members."""
+    replicas, now_s = service.replicas, time.monotonic()
+    attached, stream = replicas.attached, replicas.stream
+    kept_bytes = 0 if stream is None else stream.kept_bytes
+    rows: dict[str, object] = {
+        "repl_backlog_active": int(stream is not None),
+        "repl_backlog_size": 0 if stream is None else stream.kept_bytes_max,
+        "repl_backlog_first_byte_offset": 0 if stream is None else stream.offset - kept_bytes + 1,
+        "repl_backlog_histlen": kept_bytes,
+        "attached_replicas": len(attached),
+    }
+    for number, each in enumerate(attached):
+        rows[f"attached_replica{number}"] = (
+            f"ip={each.host},port={each.port},state={each.state},offset={each.offset},"
+            f"lag={int(now_s - each.heard_s)}"
+        )
+    if stream is not None:
+        rows |= {"replica_stream_id": stream.id.decode(), "replica_stream_offset": stream.offset}
+    return rows
+
+
+_UNITS: Final = ("B", "K", "M", "G", "T")
+_PAGE_BYTES: Final = resource.getpagesize()
+_TOTAL_BYTES: Final = physical_bytes()
+
+
+def memory(service: Service) -> Mapping[str, object]:
+    """The section Memory."""
+    used_bytes, data_bytes = service.memory.used_bytes, service.store.memory_bytes
+    peak_bytes = max(service.statistics.memory_peak_bytes, used_bytes)
+    resident = resident_bytes()
+    # What the limit counts beside the data is the same from the start on.
+    beside_bytes = used_bytes - data_bytes
+    stream = service.replicas.stream
+    backlog_bytes = 0 if stream is None else stream.kept_bytes
+    return {
+        **_shown("used_memory", used_bytes),
+        **_shown("used_memory_rss", resident),
+        **_shown("used_memory_peak", peak_bytes),
+        "used_memory_peak_perc": f"{100 * used_bytes / max(peak_bytes, 1):.2f}%",
+        "used_memory_overhead": beside_bytes,
+        "used_memory_startup": beside_bytes,
+        "used_memory_dataset": data_bytes,
+        "used_memory_dataset_perc": f"{100 if data_bytes else 0:.2f}%",
+        **_shown("total_system_memory", _TOTAL_BYTES),
+        **_shown("maxmemory", service.settings.memory_bytes_max),
+        "maxmemory_policy": service.settings.memory_policy,
+        **_scripts(service),
+        "mem_fragmentation_ratio": f"{resident / max(used_bytes, 1):.2f}",
+        "mem_fragmentation_bytes": resident - used_bytes,
+        "mem_not_counted_for_evict": 0,
+        "mem_replication_backlog": backlog_bytes,
+        "mem_total_replication_buffers": backlog_bytes,  # replicas are sent what is there
+        "mem_clients_slaves": 0,
+        "mem_cluster_links": 0,
+        "active_defrag_running": 0,
+        "lazyfree_pending_objects": 0,
+        "lazyfreed_objects": 0,
+    }
+
+
+def _scripts(service: Service) -> Mapping[str, object]:
+    libraries = service.store.system_text(LIBRARIES) or b""
+    scripts_count, scripts_bytes = service.scripts.cache.usage()
+    libraries_count, functions_count = _counts(libraries)
+    return {
+        "used_memory_scripts_eval": scripts_bytes,
+        "number_of_cached_scripts": scripts_count,
+        "number_of_functions": functions_count,
+        "number_of_libraries": libraries_count,
+        "used_memory_functions": len(libraries),
+        **_shown("used_memory_scripts", scripts_bytes + len(libraries)),
+    }
+
+
+@lru_cache(maxsize=1)
+def _counts(text: bytes) -> tuple[int, int]:
+    """How many libraries this is, and how many functions they have."""
+    libraries = decode_libraries(text)
+    return len(libraries), sum(len(library.functions) for library in libraries)
+
+
+def resident_bytes() -> int:
+    """The memory that this process takes, with all that is not data."""
+    try:
+        _, pages, *_ = read_at_once("/proc/self/statm").split()
+    except OSError:  # no file can be opened now, or this is macOS: it has taken this at most
+        size = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return size << 10 if IS_LINUX else size
+    return int(pages) * _PAGE_BYTES
+
+
+def read_at_once(path: str) -> bytes:
+    """A short text of the system, in a quarter of the time that a file of Python takes. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(fd, 4096)
+    finally:
+        os.close(fd)
+
+
+def _shown(name: str, size_bytes: int) -> Mapping[str, object]:
+    """A size, and the same for people."""
+    size, power = float(size_bytes), 0
+    while size >= 1024 and power < len(_UNITS) - 1:
+        size, power = size / 1024, power + 1
+    text = f"{size:.2f}{_UNITS[power]}" if power else f"{size_bytes}B"
+    return {name: size_bytes, f"{name}_human": text}
+
+
+def memory_stats(service: Service) -> dict[bytes, Reply]:
+    """MEMORY STATS, with those of Redis' figures that mean something here."""
+    store, total_bytes = service.store, service.memory.used_bytes
+    peak_bytes = max(service.statistics.memory_peak_bytes, total_bytes)
+    return {
+        b"peak.allocated": peak_bytes,
+        b"total.allocated": total_bytes,
+        b"overhead.total": total_bytes - store.memory_bytes,
+        b"keys.count": len(store),
+        b"keys.bytes-per-key": store.memory_bytes // max(len(store), 1),
+        b"dataset.bytes": store.memory_bytes,
+        b"dataset.percentage": Double(100 * store.memory_bytes / max(total_bytes, 1)),
+        b"peak.percentage": Double(100 * total_bytes / max(peak_bytes, 1)),
+        b"allocator.resident": resident_bytes(),
+    }
+
+
+Section = Mapping[str, object]
+
+_RUN_ID: Final = secrets.token_hex(20)  # of this process
+_SYSTEM: Final = f"{platform.system()} {platform.release()} {platform.machine()}"
+_PROGRAM_PATH: Final = os.path.abspath(sys.argv[0])
+_LOOKS_PER_S: Final = 10  # at what is due: see ``service_actions`` of the server
+_CLOCK_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
+
+
+def info(client: Client, argv: Argv) -> Reply:
+    """The sections that are named, or those that matter most."""
+    if client.service.node.has_leader:  # else no CONFIG SET gets an answer soon
+        client.service.live_settings.wait_for_earlier(client.id)
+    wanted = {arg.lower().decode(errors="replace") for arg in argv[1:]} or {"default"}
+    parts = []
+    for title, make in _SECTIONS.items():
+        is_default = "default" in wanted and title not in _ON_REQUEST
+        if is_default or wanted & {title.lower(), "all", "everything"}:
+            rows = "".join([f"{name}:{value}\r\n" for name, value in make(client.service).items()])
+            parts.append(f"# {title}\r\n{rows}")
+    return Verbatim("\r\n".join(parts))
+
+
+def _server(service: Service) -> Section:
+    uptime_s = int(time.monotonic() - service.statistics.started_s)
+    return {
+        "redis_version": REDIS_VERSION,
+        "kvstore_version": PROGRAM.version,
+        "redis_mode": "standalone",
+        "os": _SYSTEM,
+        "arch_bits": 64,
+        "multiplexing_api": "epoll" if IS_LINUX else "poll",
+        "process_id": os.getpid(),
+        "run_id": _RUN_ID,
+        "tcp_port": service.settings.port,
+        "server_time_usec": time.time_ns() // 1000,
+        "uptime_in_seconds": uptime_s,
+        "uptime_in_days": uptime_s // 86400,
+        "hz": _LOOKS_PER_S,
+        "configured_hz": _LOOKS_PER_S,
+        "executable": _PROGRAM_PATH,
+        "config_file": service.settings.config or "",
+        "io_threads_active": 0,
+    }
+
+
+def _clients(service: Service) -> Section:
+    blocked = [client.blocked for client in list(service.blocked.values())]
+    return {
+        "connected_clients": len(service.clients),
+        "cluster_connections": 0,
+        "maxclients": service.settings.max_clients,
+        "blocked_clients": len(blocked),
+        "tracking_clients": len(service.feeds.tracking),
+        "pubsub_clients": service.feeds.pubsub.listeners_count,
+        "clients_in_timeout_table": sum(
+            b is not None and b.deadline_s is not None for b in blocked
+        ),
+        "total_watched_keys": sum(len(keys.watches) for keys in service.store.databases),
+    }
+
+
+def _persistence(service: Service) -> Section:
+    """About the ``dump.rdb`` that scripts ask for, and the log, which has everything at any time."""
+    saves = service.saves
+    rows = {
+        "loading": 0,
+        "async_loading": 0,
+        "current_cow_peak": 0,
+        "current_cow_size": 0,
+        "current_cow_size_age": 0,
+        "current_fork_perc": "0.00",
+        "rdb_changes_since_last_save": saves.changes,
+        "rdb_bgsave_in_progress": int(saves.running_s >= 0),
+        "rdb_last_save_time": saves.last_s,
+        "rdb_last_bgsave_status": "err" if saves.trouble else "ok",
+        "rdb_last_bgsave_time_sec": saves.took_s,
+        "rdb_current_bgsave_time_sec": saves.running_s,
+        "rdb_saves": saves.count,
+        "rdb_last_cow_size": 0,
+        "rdb_last_load_keys_expired": 0,
+        "rdb_last_load_keys_loaded": 0,
+        "aof_enabled": int(not service.settings.in_memory),
+        "aof_rewrite_in_progress": 0,
+        "aof_rewrite_scheduled": 0,
+        "aof_last_rewrite_time_sec": -1,
+        "aof_current_rewrite_time_sec": -1,
+        "aof_last_bgrewrite_status": "ok",
+        "aof_rewrites": 0,
+        "aof_rewrites_consecutive_failures": 0,
+        "aof_last_write_status": "err" if service.node.driver.callers.room_trouble else "ok",
+        "aof_last_cow_size": 0,
+        "module_fork_in_progress": 0,
+        "module_fork_last_cow_size": 0,
+    }
+    if rows["aof_enabled"]:
+        rows |= {"aof_current_size": service.node.disk.size_bytes, "aof_pending_rewrite": 0}
+    return rows
+
+
+def _stats(service: Service) -> Section:
+    statistics, moment, replicas = service.statistics, service.store.moment, service.replicas
+    pubsub, tracking = service.feeds.pubsub, service.feeds.tracking.table
+    excess = statistics.memory_excess
+    received_bytes, receives_count = statistics.traffic.received.look()
+    sent_bytes, sends_count = statistics.traffic.sent.look()
+    return {
+        "total_connections_received": statistics.connections_count,
+        "total_commands_processed": statistics.commands_count,
+        "instantaneous_ops_per_sec": statistics.commands_rate.per_second,
+        "total_net_input_bytes": received_bytes,
+        "total_net_output_bytes": sent_bytes,
+        "instantaneous_input_kbps": f"{statistics.received_rate.per_second / 1024:.2f}",
+        "instantaneous_output_kbps": f"{statistics.sent_rate.per_second / 1024:.2f}",
+        "rejected_connections": statistics.refusals_count,
+        "sync_full": replicas.full_count,
+        "sync_partial_ok": replicas.partial_count,
+        "sync_partial_err": replicas.partial_error_count,
+        "expired_keys": moment.lost_counts["expired"],
+        "evicted_keys": moment.lost_counts["evicted"],
+        "evicted_clients": 0,
+        "total_eviction_exceeded_time": int(excess.total_s * 1000),
+        "current_eviction_exceeded_time": int(excess.now_s * 1000),
+        "keyspace_hits": moment.hits,
+        "keyspace_misses": moment.misses,
+        "pubsub_channels": pubsub.names_count(Kind.CHANNEL),
+        "pubsub_patterns": pubsub.names_count(Kind.PATTERN),
+        "pubsubshard_channels": pubsub.names_count(Kind.SHARD),
+        **dict.fromkeys(_NEVER_HAPPENS, 0),
+        "tracking_total_keys": len(tracking.noted),
+        "tracking_total_items": tracking.items_count,
+        "tracking_total_prefixes": len(tracking.prefixes),
+        "total_error_replies": sum(statistics.errors().values()),
+        "total_reads_processed": receives_count,
+        "total_writes_processed": sends_count,
+    }
+
+
+# No process is forked to save, no memory is moved, no thread of its own reads for clients, and so on.
+_NEVER_HAPPENS: Final = (
+    *("latest_fork_usec", "total_forks", "migrate_cached_sockets", "slave_expires_tracked_keys"),
+    *("active_defrag_hits", "active_defrag_misses"),
+    *("active_defrag_key_hits", "active_defrag_key_misses"),
+    *("total_active_defrag_time", "current_active_defrag_time"),
+    *("unexpected_error_replies", "io_threaded_reads_processed", "io_threaded_writes_processed"),
+    *("reply_buffer_shrinks", "reply_buffer_expands"),
+)
+
+
+def _cpu(service: Service) -> Section:
+    own = resource.getrusage(resource.RUSAGE_SELF)
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return {
+        "used_cpu_sys": f"{own.ru_stime:.6f}",
+        "used_cpu_user": f"{own.ru_utime:.6f}",
+        "used_cpu_sys_children": f"{ended.ru_stime:.6f}",
+        "used_cpu_user_children": f"{ended.ru_utime:.6f}",
+        **_main_thread(service.node.loop.thread_id),
+    }
+
+
+def _main_thread(thread_id: int | None) -> Section:
+    """The same of the thread that does all quick work. Only Linux tells it."""
+    try:
+        text = read_at_once(f"/proc/self/task/{thread_id}/stat")
+    except OSError:
+        return {}
+    # See proc(5): these are the 14th and 15th field. The name in parentheses may hold spaces.
+    user, system = text.rpartition(b")")[2].split()[11:13]
+    return {
+        "used_cpu_sys_main_thread": int(system) / _CLOCK_TICKS_PER_S,
+        "used_cpu_user_main_thread": int(user) / _CLOCK_TICKS_PER_S,
+    }
+
+
+def _raft(service: Service) -> Section:
+    status = service.node.status()
+    with service.machine.lock:
+        store = service.store
+        applied_index, state_hash = store.applied_index, store.state_hash
+    return {
+        "raft_role": NodeRole.of(status),
+        "raft_term": status.term,
+        "raft_commit_index": status.commit_index,
+        "raft_applied_index": applied_index,
+        "raft_state_hash": f"{state_hash:016x}",
+    }
+
+
+def _keyspace(service: Service) -> Section:
+    now_ms = service.node.cluster_clock.now_ms()
+    return {
+        f"db{keys.number}": (
+            f"keys={len(keys)},expires={keys.expiring_count},avg_ttl={keys.mean_ttl_ms(now_ms)}"
+        )
+        for keys in service.store.databases
+        if len(keys)
+    }
+
+
+_SECTIONS: Final[Mapping[str, Callable[[Service], Section]]] = {
+    "Server": _server,
+    "Clients": _clients,
+    "Memory": memory,
+    "Persistence": _persistence,
+    "Stats": _stats,
+    "Replication": replication,
+    "CPU": _cpu,
+    "Modules": lambda service: {},
+    "Commandstats": command_stats,
+    "Errorstats": error_stats,
+    "Latencystats": latency_stats,
+    "Raft": _raft,
+    "Cluster": lambda service: {"cluster_enabled": 0},
+    "Keyspace": _keyspace,
+}
+# These are shown if asked for, or with all others.
+_ON_REQUEST: Final = frozenset({"Commandstats", "Latencystats"})
