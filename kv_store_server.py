@@ -67,7 +67,7 @@ from kvstore.node.joining import (
 )
 from kvstore.node.secret import ProofRule, SecretFile, SecretFileError
 from kvstore.server.executor import answer_peer
-from kvstore.server.http_port import HttpPort
+from kvstore.server.http.port import HttpPort
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import SocketTakenError
 from kvstore.service.service import Service

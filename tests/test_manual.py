@@ -25,7 +25,7 @@ def texts_of_programs() -> list[str]:
 def test_every_place_in_the_manual_that_a_text_names_is_there():
     """An operator who follows a message at night must not search in vain."""
     texts = texts_of_programs()
-    texts.append((ROOT / "kvstore/server/page.html").read_text())
+    texts.append((ROOT / "kvstore/server/http/page.html").read_text())
     places = {place for text in texts for place in PLACE.findall(text)}
 
     assert ("docs/TROUBLESHOOTING.md", "A node is dead") in places

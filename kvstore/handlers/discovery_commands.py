@@ -11,7 +11,7 @@ most of them read from the master.
 Rule 3: the witness is a Sentinel, and nothing else. No list of replicas or of a cluster's nodes has it.
 
 The replies have the shapes of Redis 7.0. Pure functions make them from a status in which the master
-leads; the two tables at the end look that up. ``kvstore/server/replicated_state.py`` holds a question
+leads; the two tables at the end look that up. ``kvstore/server/retry.py`` holds a question
 while no primary is known.
 """
 

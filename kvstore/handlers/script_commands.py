@@ -1,6 +1,6 @@
 """SCRIPT, and what else the process that runs scripts has to do at once.
 
-EVAL, FCALL and their relatives take the road of all requests for the store: ``kvstore/server/work.py``.
+EVAL, FCALL and their relatives take the road of all requests for the store: ``kvstore/server/operations.py``.
 """
 
 from __future__ import annotations

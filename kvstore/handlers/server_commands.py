@@ -2,7 +2,7 @@
 
 One function for each, which gets the client and its request, and returns the reply or raises it as
 a KVError. It runs on that client's own thread, so it may wait. If it raises the NoLeaderError of
-``raft``, it is called again as soon as there is a primary (``kvstore/server/replicated_state.py``).
+``raft``, it is called again as soon as there is a primary (``kvstore/server/retry.py``).
 
 FUNCTIONS, at the end, has them by name. Their syntax is in ``kvstore/commands/server_table.py``.
 """

@@ -2,6 +2,8 @@
 
 The thread ``raft-loop`` does all of this, and must not wait. What takes long is left to the clients'
 own threads (``kvstore/server/connection.py``).
+
+Reads for all clients whose own threads sleep, on the thread ``raft-loop``.
 """
 
 from __future__ import annotations
@@ -18,17 +20,52 @@ from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PLAIN, PlainSets
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.job import Outcome
-from kvstore.server import ending, work
+from kvstore.server import accounting, operations
 from kvstore.server.admission import admit
 from kvstore.server.connection import RECEIVE_BYTES, Connection, State
+from kvstore.server.operations import Unread
 from kvstore.server.pipeline import RUN_REQUESTS_MAX, next_request
-from kvstore.server.replicated_state import HOLD_S, WAIT_WORDS_MAX
 from kvstore.server.request import Request
-from kvstore.server.work import Unread
+from kvstore.server.retry import HOLD_S, WAIT_WORDS_MAX
 from kvstore.service.service import Service
 from raft.core.entries import DATA_BYTES_MAX
 from raft.core.errors import AskAgainError, OutdatedError, RaftError
 from raft.requests.pending import Pending
+from raft.transport.event_loop import soonest
+from raft.transport.sockets import Receiver
+
+
+class ClientReader:
+    """Reads for connections, and leaves what they bring to a batch or to their own threads."""
+
+    def __init__(self, service: Service) -> None:
+        self._loop = service.node.loop
+        self._receiver = Receiver(RECEIVE_BYTES)
+        self._batch = Batch(service)
+        self._blocked_clients, self._deliveries = service.blocked_clients, service.deliveries
+        service.node.call_each_turn(self._turn)
+
+    def register(self, connection: Connection) -> None:
+        """Read for this connection until it is woken."""
+        self._loop.register(connection.fd, partial(self._read, connection))
+
+    # ---- Thread raft-loop ----
+
+    def _turn(self) -> float | None:
+        next_s = self._blocked_clients.turn()  # first: who has waited comes before who asks now
+        self._batch.start()
+        return soonest(next_s, self._deliveries.turn())
+
+    def _read(self, connection: Connection) -> None:
+        failure = None
+        try:
+            if connection.read(self._receiver, self._batch.join):
+                return
+        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
+            failure = error
+        self._loop.unregister(connection.fd)
+        connection.wake(failure)
+
 
 # The loop waits no longer than this for the store.
 STORE_WAIT_S: Final = 0.05
@@ -196,7 +233,7 @@ class Batch:
                 propose()
         while self._scripts:
             scripts, self._scripts = self._scripts[:RUNS_MAX], self._scripts[RUNS_MAX:]
-            work.run_scripts(self._service, scripts, partial(_end_script, time.monotonic()))
+            operations.run_scripts(self._service, scripts, partial(_end_script, time.monotonic()))
 
     def _ask(self, reads: list[Request], rights: int, may_follow: bool) -> None:
         began_s = time.monotonic()
@@ -222,7 +259,7 @@ class Batch:
                 _end_writes(service, writes, began_s, pending)
 
         try:
-            work.propose(service, writes, end, blind=blind, basis=basis)
+            operations.propose(service, writes, end, blind=blind, basis=basis)
         except RaftError:
             self._writes_under_way.discard(blind)
             _give_back(writes)
@@ -273,7 +310,7 @@ def _answer(requests: Iterable[Request]) -> None:
             request.source.reply_plain(request)
             continue
         if request.error is not None:
-            ending.refused(request.client, request.refused(), request.error)
+            accounting.refused(request.client, request.refused(), request.error)
         request.source.reply(request.sent(), request.replies())
 
 
@@ -283,10 +320,10 @@ def _end_writes(
     if isinstance(pending.error, OutdatedError):
         _give_back(writes)
         return
-    done = work.written(writes, pending)
+    done = operations.written(writes, pending)
     if len(done) < len(writes):  # there are no writes for a moment
         _give_back([request for request in writes if request not in done])
-    ending.ended(service, done, began_s, pending.last)
+    accounting.ended(service, done, began_s, pending.last)
     for request in done:
         request.client.last_write_index = pending.last
     if pending.blind:
@@ -308,7 +345,7 @@ def _end_reads(
         _answer(reads)
         return
     now_ms = pending.cluster_ms or service.node.cluster_clock.now_ms()
-    why_not = work.read(
+    why_not = operations.read(
         service, reads, now_ms=now_ms, rights=rights, since=pending, wait_s=STORE_WAIT_S
     )
     if why_not is Unread.RIGHTS:
@@ -318,16 +355,16 @@ def _end_reads(
     # is missing to a thread that may wait. So it does with keys that have expired just now, and with
     # reads that have to begin anew.
     _answer(reads)
-    ending.ended(service, reads, began_s)
+    accounting.ended(service, reads, began_s)
 
 
 def _end_script(began_s: float, request: Request, outcome: Outcome, last_index: int) -> None:
     """The script has ended, or it was not run because this node does not lead."""
-    if error := work.ran(request, outcome, last_index):
+    if error := operations.ran(request, outcome, last_index):
         request.error = from_raft(error)
         if request.error.definite and not request.client.has_given_up:
             _give_back([request])
             return
     if request.error is None:
-        ending.ended(request.client.service, [request], began_s, last_index)
+        accounting.ended(request.client.service, [request], began_s, last_index)
     _answer([request])

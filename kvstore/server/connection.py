@@ -50,9 +50,9 @@ from kvstore.protocol import resp
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PLAIN
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Argv, Encoded, joined, reply_size_bytes
-from kvstore.server import ending, work
+from kvstore.server import accounting, operations
+from kvstore.server.accounting import arrived
 from kvstore.server.admission import admit
-from kvstore.server.arrival import arrived
 from kvstore.server.executor import Executor
 from kvstore.server.pipeline import begun_transaction
 from kvstore.server.request import Request
@@ -95,7 +95,7 @@ _IDLE, _BATCHED, _RETURNED = State.IDLE, State.BATCHED, State.RETURNED
 
 
 class Connection:
-    """The connection of one client. ``kvstore/server/reader.py`` reads for it while its thread sleeps."""
+    """The connection of one client. ``kvstore/server/batch.py`` reads for it while its thread sleeps."""
 
     def __init__(
         self,
@@ -359,19 +359,19 @@ class Connection:
     def begin_wait(self, request: Request) -> None:
         """Do a request that may wait for an element. Whoever waits is as good as in a batch."""
         begin_reply = partial(self.executor.begin_reply, request)
-        work.wait(request, begin_reply, partial(self._end_wait, request, time.monotonic()))
+        operations.wait(request, begin_reply, partial(self._end_wait, request, time.monotonic()))
 
     def _end_wait(
         self, request: Request, began_s: float, result: Result | None, last_index: int
     ) -> None:
         if self.state is State.FOLLOWED:
             self.client.link.forget_end()
-        if not work.waited(request, result, last_index):
+        if not operations.waited(request, result, last_index):
             self.client.is_leaving = True
             self._end_batch()
             return
         self._delivery = request.delivery
-        ending.ended(self._service, [request], began_s, last_index)
+        accounting.ended(self._service, [request], began_s, last_index)
         self.reply(request.run, request.results)
 
     # ---- The thread that ends a batch, on which others depend: it must not wait ----

@@ -19,9 +19,9 @@ from kvstore.commands import lines
 from kvstore.errors import AccessError
 from kvstore.handlers.discovery_commands import SwitchNews
 from kvstore.protocol import resp
+from kvstore.server.batch import ClientReader
 from kvstore.server.connection import Connection, State, close_gently
-from kvstore.server.places import Place, Port
-from kvstore.server.reader import ClientReader
+from kvstore.server.connection_limit import Place, Port
 from kvstore.server.unix_socket import UnixSocket
 from kvstore.service.service import Service
 from raft.transport.sockets import reason

@@ -16,9 +16,9 @@ from kvstore.protocol.command import Command
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, SimpleString
 from kvstore.protocol.resp import error_text
-from kvstore.server import admission, ending
-from kvstore.server.replicated_state import ReplicatedState
+from kvstore.server import accounting, admission
 from kvstore.server.request import Request, Transaction
+from kvstore.server.retry import ReplicatedState
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_id
 from kvstore.state.payload import IN_DATABASE
@@ -219,7 +219,7 @@ class Transactions:
             self._client.show([argv])
             return next(replies)
         reply, busy_s = caller.call(command.name, argv)
-        ending.called(self._client, argv, reply, busy_s)
+        accounting.called(self._client, argv, reply, busy_s)
         return reply
 
 

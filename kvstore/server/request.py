@@ -1,6 +1,6 @@
 """What is carried out together for one client: the unit of work on every road.
 
-Whoever receives words lets ``pipeline.py`` make requests of them, has those done (``work.py``), and sends the
+Whoever receives words lets ``pipeline.py`` make requests of them, has those done (``operations.py``), and sends the
 replies.
 """
 

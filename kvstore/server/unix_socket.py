@@ -15,7 +15,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.server.places import Port
+from kvstore.server.connection_limit import Port
 from kvstore.settings.config import SOCKET_MODE
 from raft.transport.sockets import LISTEN_BACKLOG, AddressError
 

@@ -17,8 +17,8 @@ from kvstore.handlers.advertised_master import (
     without_other_learners,
 )
 from kvstore.handlers.discovery_commands import known_primary
+from kvstore.server.http.metrics import exposition
 from kvstore.server.listener import TCPServer
-from kvstore.server.metrics import exposition
 from kvstore.state.upkeep import ANNOUNCED_MASTER, announcement
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, MemberId

@@ -23,9 +23,9 @@ from kvstore.feeds.output_buffers import Sendable, WaitingReplies
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Reply, joined, reply_size_bytes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.connection import Connection, State
+from kvstore.server.connection_limit import ACCEPT_PAUSE_S
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
-from kvstore.server.places import ACCEPT_PAUSE_S
 from kvstore.service.client import Client
 from kvstore.state.payload import encode_payload
 from kvstore.state.state_machine import StoreMachine, results_of
@@ -214,7 +214,7 @@ def test_pipeline_of_reads_when_it_takes_long_then_others_have_their_turn(
     monkeypatch.setattr(node, "read_barrier", count)
     with connect(server) as client, client.makefile("rb") as replies:
         for limit_s, expected in ((60, 1), (-1, 10)):
-            monkeypatch.setattr("kvstore.server.work.READS_S_MAX", limit_s)
+            monkeypatch.setattr("kvstore.server.operations.READS_S_MAX", limit_s)
             barriers.clear()
             client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\n*\r\n" * 10)
             assert [replies.readline() for _ in range(10)] == [b"*0\r\n"] * 10

@@ -15,8 +15,8 @@ import pytest
 
 from kvstore.access.users import new_user, with_rules
 from kvstore.manager.ports import free_ports
-from kvstore.server.http_port import HttpPort
-from kvstore.server.places import PLACES_MAX, Place
+from kvstore.server.connection_limit import PLACES_MAX, Place
+from kvstore.server.http.port import HttpPort
 from kvstore.service.client import Client
 from kvstore.settings.parsing import parse_settings
 from kvstore.shards import SLOTS, Shard, ShardNode

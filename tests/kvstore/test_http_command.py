@@ -13,8 +13,8 @@ import pytest
 
 from kvstore.access.users import new_user, with_rules
 from kvstore.feeds import deliveries
-from kvstore.server.http_port import HttpPort
-from kvstore.server.places import PLACES_MAX
+from kvstore.server.connection_limit import PLACES_MAX
+from kvstore.server.http.port import HttpPort
 from kvstore.service.service import Service
 from kvstore.sockets import lasts
 from kvstore.state.store import USER

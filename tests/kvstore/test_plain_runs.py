@@ -30,7 +30,7 @@ from kvstore.protocol.resp import (
     encode_strings,
     scan_whole,
 )
-from kvstore.server import work
+from kvstore.server import operations
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.state.payload import (
@@ -192,7 +192,7 @@ def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: 
             requests = [gets_of(chance.choices(KEYS, k=n), chance.randrange(2)) for n in sizes]
 
             before = counts(store)
-            left = work._read_gets(store, requests, now_ms + 2, math.inf)
+            left = operations._read_gets(store, requests, now_ms + 2, math.inf)
             together, alone = counts(store) - before, Counter[str]()
 
             assert left == [request for request in requests if not request.is_plain]
@@ -217,7 +217,7 @@ def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: 
 def test_gets_when_the_time_is_over_then_the_store_is_let_go_after_one_look_up() -> None:
     requests = [gets_of([b"k"] * 1000) for _ in range(9)]
 
-    work._read_gets(new_store(), requests, NOW, until_s=0.0)
+    operations._read_gets(new_store(), requests, NOW, until_s=0.0)
 
     assert [request.is_plain for request in requests] == [True] * 5 + [False] * 4
 

@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.node import task_limit
 from kvstore.node.task_limit import TaskLimit
-from kvstore.server.http_port import HttpPort
+from kvstore.server.http.port import HttpPort
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import listen_at
 from raft.transport.sockets import listen

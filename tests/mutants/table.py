@@ -1149,7 +1149,7 @@ MUTANTS: Final = (
     Mutant(
         "results-of-another-client",
         "all clients that share an entry get the results of the first one",
-        "kvstore/server/work.py",
+        "kvstore/server/operations.py",
         "        found = results[begin : begin + request.size]\n",
         "        found = results[: request.size]\n",
         "tests/kvstore/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",

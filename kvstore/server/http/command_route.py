@@ -21,10 +21,10 @@ from kvstore.commands import registry
 from kvstore.feeds.output_buffers import Sendable, TwoWaySocket, parts_of
 from kvstore.protocol.json_reply import JsonReply
 from kvstore.protocol.replies import Encoded, Pieces
-from kvstore.server.arrival import arrived
+from kvstore.server.accounting import arrived
 from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
-from kvstore.server.http_request import READ_S, HttpRequest, RefusedError
+from kvstore.server.http.request import READ_S, HttpRequest, RefusedError
 from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 

@@ -4,6 +4,8 @@ Rule 1: each request ends here once, whatever road it came. So it is in every co
 knows of the use of keys, or in none.
 Rule 2: requests that ended together are noted together, and plain ones in columns cost as much as one.
 Rule 3: reads are answered first. So these notes are made while the clients think, and nobody waits for them.
+
+What people can see of requests as soon as they are there, however long they take. Each comes here once.
 """
 
 from __future__ import annotations
@@ -19,12 +21,26 @@ from kvstore.commands.used_keys import note_run
 from kvstore.data.engine.key_access import KeyUses
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.parser import Item
+from kvstore.protocol.plain_runs import PLAIN
 from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
 from kvstore.server.admission import has_wrong_arguments
-from kvstore.server.encoding import as_told
+from kvstore.server.reply_encoding import as_told
 from kvstore.server.request import NOT_DONE, Request
 from kvstore.service.client import Client
 from kvstore.service.service import Service
+
+
+def arrived(client: Client, requests: Sequence[Item]) -> None:
+    """This client has sent these."""
+    client.unread.read()
+    last = client.last
+    if type(requests) in PLAIN:
+        last.command = requests.name  # type: ignore[attr-defined]
+    elif type(item := requests[-1]) is list:
+        last.command = registry.full_name_of(item)
+    last.at_s = time.monotonic()
+    last.leader_changes = client.service.node.driver.leader_changes
+
 
 # The types of most replies. None of them is an error.
 _FINE: Final[frozenset[type]] = frozenset((bytes, int, list, SimpleString, type(None)))

@@ -13,7 +13,7 @@ from kvstore.feeds.output_buffers import Outbox
 from kvstore.handlers.follow_commands import begin_to_follow, parse_since, tell_changes
 from kvstore.protocol.arguments import parse_database
 from kvstore.server.executor import Executor
-from kvstore.server.http_request import HttpRequest, RefusedError
+from kvstore.server.http.request import HttpRequest, RefusedError
 from kvstore.service.client import Client
 
 STREAM_HEADERS: Final = (

@@ -5,15 +5,15 @@
 | ``/livez`` | 200 while the process works |
 | ``/readyz`` | 200 if this node serves by itself or through the primary, else 503; never on a witness |
 | ``/readyz?primary`` | 200 on the primary alone |
-| ``/metrics`` | ``kvstore/server/metrics.py`` |
+| ``/metrics`` | ``kvstore/server/http/metrics.py`` |
 | ``/status.json`` | what CLUSTER answers, and the last hour |
 | ``/backup`` | the state as a file, which ``cluster_manager.py --action verify`` can check |
 | ``/changes?keys=config:*`` | what changes of these keys, as server-sent events |
-| ``/`` | the page for people: ``kvstore/server/page.html`` |
+| ``/`` | the page for people: ``kvstore/server/http/page.html`` |
 | ``/command`` | POST: one request as a JSON list of words, and its answer. The page uses it |
 
 The first three answer anybody. Why a node is not ready is told to those who may ask for STATUS, as it
-names nodes. Who gets the rest is decided in ``kvstore/server/http_request.py``.
+names nodes. Who gets the rest is decided in ``kvstore/server/http/request.py``.
 
 Thread ``http``, and one for each connection.
 """
@@ -32,9 +32,9 @@ from typing import Final
 
 from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
-from kvstore.server import http_changes, http_command
-from kvstore.server.http_request import READ_S, HttpRequest, RefusedError
-from kvstore.server.places import Place, Port
+from kvstore.server.connection_limit import Place, Port
+from kvstore.server.http import changes_route, command_route
+from kvstore.server.http.request import READ_S, HttpRequest, RefusedError
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
@@ -120,7 +120,7 @@ class _Handler(HttpRequest):
             "/metrics": self._metrics,
             "/status.json": self._status,
             "/backup": self._back_up,
-            "/changes": lambda: http_changes.answer(self, query),
+            "/changes": lambda: changes_route.answer(self, query),
             "/": self._page,
         }.get(path)
         self._answer(answer or self._unknown)
@@ -129,7 +129,7 @@ class _Handler(HttpRequest):
 
     def do_POST(self) -> None:  # noqa: N802
         is_command = self.path == "/command"
-        self._answer(partial(http_command.answer, self) if is_command else self._unknown)
+        self._answer(partial(command_route.answer, self) if is_command else self._unknown)
 
     def _answer(self, function: Callable[[], None]) -> None:
         try:
@@ -163,7 +163,7 @@ class _Handler(HttpRequest):
     def _metrics(self) -> None:
         self.require(b"INFO")
         try:
-            from kvstore.server.metrics import exposition
+            from kvstore.server.http.metrics import exposition
 
             text, content_type = exposition(self.service)
         except ImportError as error:

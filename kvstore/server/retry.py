@@ -4,7 +4,7 @@ Rule 1: a definite error is given only for a write that was not proposed (promis
 Rule 2: while no primary is known, a request is held for a moment instead of refused. So a failover
 is a pause, not an error.
 
-What is done is in ``work.py``. Here the thread sleeps between its halves, and tries again.
+What is done is in ``operations.py``. Here the thread sleeps between its halves, and tries again.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.scripts.job import Outcome
-from kvstore.server import admission, ending, work
+from kvstore.server import accounting, admission, operations
+from kvstore.server.operations import Unread
 from kvstore.server.request import Request, Transaction
-from kvstore.server.work import Unread
 from kvstore.service.client import Client
 from kvstore.state.store import Result
 from kvstore.state.upkeep import clock_due
@@ -85,7 +85,7 @@ class ReplicatedState:
             error = self._write(request, blind=blind)
         request.error = error or request.error
         if request.error is None:
-            ending.ended(self._service, [request], began_s, self._client.last_write_index)
+            accounting.ended(self._service, [request], began_s, self._client.last_write_index)
 
     # ---- Patience ----
 
@@ -169,7 +169,7 @@ class ReplicatedState:
             error = self.hold(propose)
             if error is not None:
                 return error
-            if work.written([request], done[-1]):
+            if operations.written([request], done[-1]):
                 break
             # There are no writes for a moment. Mostly this node knows for how long.
             if not self._service.pause.holds_up(writes=True, wait_s=STOP_LOOK_S):
@@ -230,7 +230,7 @@ class ReplicatedState:
             # By the log's own time, whatever has expired is gone for good.
             known_ms = barrier.cluster_ms if barrier else 0
             now_ms = 0 if has_expired else known_ms or self._service.node.cluster_clock.now_ms()
-            why_not = work.read(
+            why_not = operations.read(
                 self._service, [request], now_ms=now_ms, rights=self._rights, since=barrier
             )
             if why_not is None:
@@ -257,8 +257,8 @@ class ReplicatedState:
     def _run_script(self, request: Request) -> KVError | None:
         def run() -> None:
             done: SimpleQueue[tuple[Outcome, int]] = SimpleQueue()
-            work.run_scripts(self._service, [request], lambda _, *end: done.put(end))
-            if error := work.ran(request, *done.get()):
+            operations.run_scripts(self._service, [request], lambda _, *end: done.put(end))
+            if error := operations.ran(request, *done.get()):
                 raise error
 
         return self.hold(run)
@@ -279,12 +279,12 @@ class ReplicatedState:
             return
         began_s = time.monotonic()
         done: SimpleQueue[tuple[Result | None, int]] = SimpleQueue()
-        blocked = work.wait(request, on_read, lambda *end: done.put(end))
+        blocked = operations.wait(request, on_read, lambda *end: done.put(end))
         client.link.when_gone(lambda: self._service.blocked_clients.end(blocked))
         result = done.get()
         client.link.forget_end()
-        if work.waited(request, *result):
-            ending.ended(self._service, [request], began_s, client.last_write_index)
+        if operations.waited(request, *result):
+            accounting.ended(self._service, [request], began_s, client.last_write_index)
         else:
             client.is_leaving = True
 

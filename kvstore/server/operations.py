@@ -3,7 +3,7 @@
 Each kind of work has two halves. The first one asks others (the log, the primary, the scripts' process, those who
 wait), and gives them a callback. The second one makes results of what they say. ``raft-loop`` lets the callback do
 the second half, for the requests of many clients (``batch.py``). A thread that may wait sleeps between the halves, and
-does the second one itself (``replicated_state.py``).
+does the second one itself (``retry.py``).
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ here. Commands need a content type that no form sends, and no browser may say th
 elsewhere. And each connection ends with its first answer: a form's text could look like one more
 request.
 
-Each request has a thread of its own. What it asks for is in ``kvstore/server/http_port.py``.
+Each request has a thread of its own. What it asks for is in ``kvstore/server/http/port.py``.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from kvstore.commands import registry
 from kvstore.errors import AccessError
 from kvstore.handlers import witness_commands
 from kvstore.server.connection import RECEIVE_BYTES, STALL_S
-from kvstore.server.places import Place
+from kvstore.server.connection_limit import Place
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
@@ -51,7 +51,7 @@ class RefusedError(Exception):
 
 
 class Server(Protocol):
-    """What a request needs of the port: see ``kvstore/server/http_port.py``."""
+    """What a request needs of the port: see ``kvstore/server/http/port.py``."""
 
     settings: Settings
     service: Service | None
