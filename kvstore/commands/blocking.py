@@ -5,7 +5,7 @@ the same thing: an element of a list, a new entry for their group. When somethin
 gets it by a request that is about this key alone.
 
 In the log, in transactions and in scripts these commands never wait: they take what there is. Who waits
-is no part of the state (``kvstore/feeds/blocked_clients.py``).
+is no part of the state (``kvstore/feeds/blocking/blocked_clients.py``).
 """
 
 from __future__ import annotations

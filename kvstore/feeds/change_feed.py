@@ -31,7 +31,7 @@ from kvstore.data.engine.value_types import LONG_STRING, Value, type_of, unpack
 from kvstore.errors import ChangesGoneError, KVError
 from kvstore.feeds.output_buffers import Outbox
 from kvstore.feeds.recent_changes import Item, RecentChanges, writes_in
-from kvstore.feeds.watch_index import WatchIndex, literal_start
+from kvstore.feeds.watcher_index import WatchIndex, literal_start
 from kvstore.protocol.patterns import compile_glob
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply

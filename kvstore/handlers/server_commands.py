@@ -17,7 +17,7 @@ from kvstore.access.command_rules import CATEGORIES, categories_of
 from kvstore.access.users import key_flags
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, TooLargeError
-from kvstore.feeds.replicas import RdbFilter
+from kvstore.feeds.psync.replica_server import RdbFilter
 from kvstore.handlers.advertised_master import told_status
 from kvstore.handlers.config_commands import config
 from kvstore.handlers.discovery_commands import (

@@ -1,4 +1,4 @@
-"""CLIENT TRACKING and what belongs to it. ``kvstore/feeds/tracking.py`` tells the clients.
+"""CLIENT TRACKING and what belongs to it. ``kvstore/feeds/tracking/tracker.py`` tells the clients.
 
 The rules for these functions are those of ``kvstore/handlers/server_commands.py``, the errors Redis'.
 """
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.errors import BadRequestError
-from kvstore.feeds.tracking_table import Mode
+from kvstore.feeds.tracking.tracking_table import Mode
 from kvstore.protocol.arguments import parse_int, printable, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
 from kvstore.service.client import Client

@@ -19,7 +19,7 @@ short, a long reply, a time without a primary. Then it sleeps again. The states 
 
 A client is LISTENING instead of IDLE if it gets messages, or wants no replies. Replies must not
 cut a message in two, so they all go through its ``Outbox``. Whoever only hears of changes in what it
-keeps can be IDLE: it is told nothing while a reply is due (``kvstore/feeds/tracking.py``).
+keeps can be IDLE: it is told nothing while a reply is due (``kvstore/feeds/tracking/tracker.py``).
 
 A connection ends in one of these ways. In the first three, what has arrived is answered before.
 1. The client says QUIT, or closes its side. If it waits for an element, others get that.
@@ -44,7 +44,7 @@ from typing import Final
 
 from kvstore.commands.requests import RequestParser
 from kvstore.errors import AccessError
-from kvstore.feeds.deliveries import Delivery
+from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.output_buffers import TwoWaySocket, grouped
 from kvstore.protocol import resp
 from kvstore.protocol.parser import Item

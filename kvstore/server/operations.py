@@ -17,7 +17,7 @@ from typing import Final
 
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError, OutOfMemoryError
-from kvstore.feeds.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.protocol.plain_runs import PlainGets, PlainSets
 from kvstore.protocol.replies import OK, Argv
 from kvstore.scripts.job import Job, OnDone, Outcome, StepFailedError

@@ -13,7 +13,7 @@ from typing import Final, Literal, Protocol
 
 from kvstore.commands import registry
 from kvstore.errors import KVError, MovedAwayError
-from kvstore.feeds.deliveries import Delivery
+from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import OK, Argv, Later, Reply, SimpleString
 from kvstore.service.client import Client

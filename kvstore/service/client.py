@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable
 from kvstore.access.users import User
 from kvstore.commands.requests import Language
 from kvstore.data.engine.keyspace import WatchedKeys
-from kvstore.feeds.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.feeds.change_feed import Watcher
 from kvstore.feeds.output_buffers import BufferLimit, Outbox, TwoWaySocket
+from kvstore.feeds.psync.replica_server import RdbFilter, Replica
 from kvstore.feeds.pubsub import Kind
-from kvstore.feeds.replicas import RdbFilter, Replica
-from kvstore.feeds.tracking_table import Cache
+from kvstore.feeds.tracking.tracking_table import Cache
 from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
@@ -88,7 +88,9 @@ class Client:
         self.outbox: Outbox | None = None
         self.takes_pushes = False  # at any time, so that no reply may go past the outbox
         self.await_pushes: Callable[[], None] = lambda: None  # makes that so, from any thread
-        self.cache: Cache | None = None  # it keeps what it reads: see ``kvstore/feeds/tracking.py``
+        self.cache: Cache | None = (
+            None  # it keeps what it reads: see ``kvstore/feeds/tracking/tracker.py``
+        )
 
     @property
     def may_all(self) -> bool:

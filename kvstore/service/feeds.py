@@ -13,8 +13,8 @@ from kvstore.data.engine.execution_context import Event
 from kvstore.feeds.change_feed import ChangeFeed
 from kvstore.feeds.monitor import Monitors
 from kvstore.feeds.pubsub import Kind, PubSub
-from kvstore.feeds.tracking import Tracking
-from kvstore.feeds.tracking_redirects import Target
+from kvstore.feeds.tracking.redirects import Target
+from kvstore.feeds.tracking.tracker import Tracking
 from kvstore.protocol.notify import messages
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import CHANNEL_BYTES_MAX

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import BadRequestError
-from kvstore.feeds.whole_copies import CopyError, redis_file
+from kvstore.feeds.psync.full_sync import CopyError, redis_file
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from kvstore.feeds.deliveries import Deliveries, Delivery
+from kvstore.feeds.blocking.pop_acks import Deliveries, Delivery
 from kvstore.service.client_socket import Link
 
 
 class UnreadElements:
-    """Those of one client. See ``kvstore/feeds/deliveries.py`` for the rules."""
+    """Those of one client. See ``kvstore/feeds/blocking/pop_acks.py`` for the rules."""
 
     def __init__(self, link: Link, deliveries: Deliveries) -> None:
         self._link = link

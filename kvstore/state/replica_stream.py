@@ -6,7 +6,7 @@ Rule 2: its position is saved with the state, so that a node which starts again 
 last bytes before it are saved too, for replicas that were a little behind.
 Rule 3: at each heartbeat the nodes compare their streams. One that differs must not be followed.
 
-``kvstore/feeds/stream_writer.py`` writes it. Threads that serve replicas read it.
+``kvstore/feeds/psync/stream_writer.py`` writes it. Threads that serve replicas read it.
 """
 
 from __future__ import annotations

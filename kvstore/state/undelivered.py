@@ -6,7 +6,7 @@
     REQUEUE name                 undo it, unless that was done or forgotten before
 
 A name begins with the member and the process to which the client is connected: if they are gone, the
-primary gives back what they had under way. ``kvstore/feeds/deliveries.py`` makes these commands.
+primary gives back what they had under way. ``kvstore/feeds/blocking/pop_acks.py`` makes these commands.
 """
 
 from __future__ import annotations

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore import sockets
-from kvstore.feeds import blocked_clients
-from kvstore.feeds import deliveries as feeds_deliveries
-from kvstore.feeds.deliveries import Delivery
+from kvstore.feeds.blocking import blocked_clients
+from kvstore.feeds.blocking import pop_acks as feeds_deliveries
+from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.service.client import Client

@@ -13,7 +13,7 @@ import redis
 
 from kvstore.data.engine.dirty_rows import Table
 from kvstore.errors import MovedAwayError
-from kvstore.feeds import changed_keys
+from kvstore.feeds import migration_changes
 from kvstore.protocol.replies import Reply
 from kvstore.server.listener import TCPServer
 from kvstore.shards import SLOTS, Shard, ShardNode, parse_shards
@@ -322,7 +322,7 @@ def test_more_keys_change_than_a_node_notes_then_it_still_knows_the_newest(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a long move would begin again and again: whoever asks has the older ones."""
-    monkeypatch.setattr(changed_keys, "NAMES_MAX", 2)
+    monkeypatch.setattr(migration_changes, "NAMES_MAX", 2)
     _, begin, _ = client.execute_command("HANDOVER", "CHANGED", 0)
     client.set("a", 1)
     _, middle, _ = client.execute_command("HANDOVER", "CHANGED", begin)

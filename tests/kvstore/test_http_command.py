@@ -12,7 +12,7 @@ from http.client import HTTPResponse
 import pytest
 
 from kvstore.access.users import new_user, with_rules
-from kvstore.feeds import deliveries
+from kvstore.feeds.blocking import pop_acks
 from kvstore.server.connection_limit import PLACES_MAX
 from kvstore.server.http.port import HttpPort
 from kvstore.service.service import Service
@@ -118,7 +118,7 @@ def test_element_when_it_was_read_then_it_does_not_come_back(
     port: HttpPort, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nor over a long way, on which the end of this side is not confirmed before the client's comes."""
-    monkeypatch.setattr(deliveries, "UNREAD_S", 3600.0)
+    monkeypatch.setattr(pop_acks, "UNREAD_S", 3600.0)
 
     def has_arrived(sock: socket.socket) -> bool:
         return sock.fileno() >= 0 and lasts(sock, 0.0)

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.commands.change_messages import Change, Form, encode
 from kvstore.feeds.recent_changes import RecentChanges, writes_in
-from kvstore.feeds.watch_index import START_BYTES_MAX, WatchIndex
+from kvstore.feeds.watcher_index import START_BYTES_MAX, WatchIndex
 from kvstore.protocol.patterns import compile_glob
 from kvstore.protocol.resp import encode_request
 

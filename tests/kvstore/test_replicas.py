@@ -17,8 +17,8 @@ from unittest.mock import Mock
 import pytest
 import redis
 
-from kvstore.feeds import replicas, whole_copies
-from kvstore.feeds.whole_copies import Pace
+from kvstore.feeds.psync import full_sync, replica_server
+from kvstore.feeds.psync.full_sync import Pace
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.state import rdb_snapshot, replica_stream
@@ -56,7 +56,7 @@ def files(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
         return subprocess.Popen(["true"])
 
     monkeypatch.setattr(rdb_snapshot, "start", start)
-    monkeypatch.setattr(whole_copies, "PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr(full_sync, "PAUSE_S_MAX", 0.0)
     return made
 
 
@@ -188,7 +188,7 @@ def test_backup_that_is_asked_for_while_another_file_is_made_gets_the_next_one(
         return subprocess.Popen(["true"])
 
     monkeypatch.setattr(rdb_snapshot, "start", start)
-    monkeypatch.setattr(whole_copies, "PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr(full_sync, "PAUSE_S_MAX", 0.0)
     with ThreadPoolExecutor() as pool:
         first = pool.submit(saved_by_redis_cli, server)
         assert began.wait(PATIENCE_S)
@@ -323,8 +323,8 @@ def test_replica_is_cut_off_when_its_user_may_no_longer_read_all(
 def test_heartbeat_comes_when_there_was_none_for_long(
     server: TCPServer, files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replicas, "BEAT_S", 0.0)
-    monkeypatch.setattr(replicas, "PROPOSE_PAUSE_S", 0.0)
+    monkeypatch.setattr(replica_server, "BEAT_S", 0.0)
+    monkeypatch.setattr(replica_server, "PROPOSE_PAUSE_S", 0.0)
 
     with closing(Copy(server)) as copy:
         copy.hears(b"PING")
@@ -339,7 +339,7 @@ def test_stream_ends_when_no_replica_has_come_for_long(
         pass
     assert node.store.followers
 
-    monkeypatch.setattr(replicas, "IDLE_S_MAX", 0.0)
+    monkeypatch.setattr(replica_server, "IDLE_S_MAX", 0.0)
 
     eventually(lambda: node.store.stream is None, "the stream has ended")
     assert not node.store.followers

@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from kvstore.feeds.effects import Effects
-from kvstore.feeds.stream_writer import StreamWriter
+from kvstore.feeds.psync.command_rewrite import Effects
+from kvstore.feeds.psync.stream_writer import StreamWriter
 from kvstore.protocol.plain_runs import plain_sets
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import ReplyParser, encode_request

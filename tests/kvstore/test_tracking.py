@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from kvstore.data.engine.dirty_rows import Touched
-from kvstore.feeds.tracking import Tracking
-from kvstore.feeds.tracking_table import Cache, Mode
+from kvstore.feeds.tracking.tracker import Tracking
+from kvstore.feeds.tracking.tracking_table import Cache, Mode
 from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
 from kvstore.state.following import Follower
@@ -279,7 +279,7 @@ def test_limit_when_very_many_keys_have_to_go_then_clients_drop_everything(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log waits for that: key by key it would take seconds for a million."""
-    monkeypatch.setattr("kvstore.feeds.tracking.KEYS_TOGETHER_MAX", 2)
+    monkeypatch.setattr("kvstore.feeds.tracking.tracker.KEYS_TOGETHER_MAX", 2)
     reader = Talk(server, 3)
     reader.say("CLIENT TRACKING ON", "MGET a b c d")
     reader.hears("+OK *4 _ _ _ _")

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.feeds.tracking_messages import CHANNEL
-from kvstore.feeds.tracking_redirects import NOTICE_BYTES_MAX, Redirects
+from kvstore.feeds.tracking.invalidation_messages import CHANNEL
+from kvstore.feeds.tracking.redirects import NOTICE_BYTES_MAX, Redirects
 from kvstore.protocol.resp import encode_push
 from kvstore.state.payload import decode_words
 

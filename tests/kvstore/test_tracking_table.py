@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.feeds import tracking_table
-from kvstore.feeds.tracking_table import NO_CLIENT, Cache, Mode, TrackingTable
+from kvstore.feeds.tracking import tracking_table
+from kvstore.feeds.tracking.tracking_table import NO_CLIENT, Cache, Mode, TrackingTable
 
 
 @pytest.fixture

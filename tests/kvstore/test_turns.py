@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.commands.blocking import places
 from kvstore.errors import KVError
-from kvstore.feeds.queues import Pipeline, Queues, turns
+from kvstore.feeds.blocking.wait_queues import Pipeline, Queues, turns
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import agree_on

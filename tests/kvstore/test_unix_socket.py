@@ -17,7 +17,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.feeds import deliveries
+from kvstore.feeds.blocking import pop_acks
 from kvstore.manager.nodes import LocalNodes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
@@ -214,7 +214,7 @@ def test_element_then_it_goes_back_if_the_client_leaves_without_having_read_it(
     *,
     reads: bool,
 ) -> None:
-    monkeypatch.setattr(deliveries, "UNREAD_S", 0.0)
+    monkeypatch.setattr(pop_acks, "UNREAD_S", 0.0)
     with connect(path) as sock:
         sock.sendall(encode_request([b"BLPOP", b"q", b"0"]))
         eventually(lambda: server.service.blocked_clients._queues[0].by_key, "it waits")

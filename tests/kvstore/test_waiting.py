@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.client import KVStoreClient
 from kvstore.data.engine.dirty_rows import Changes, Table
-from kvstore.feeds.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.server.listener import TCPServer
 from kvstore.state.state_machine import commands_in
 from kvstore.state.store import Result

@@ -1500,7 +1500,7 @@ MUTANTS: Final = (
     Mutant(
         "wait-begun-too-early",
         "a client waits although its node does not have all that was written before",
-        "kvstore/feeds/blocked_clients.py",
+        "kvstore/feeds/blocking/blocked_clients.py",
         "        self.is_sure = False  # the node has all that was written before it came\n",
         "        self.is_sure = True\n",
         "tests/kvstore/test_waiting.py::"
@@ -1509,7 +1509,7 @@ MUTANTS: Final = (
     Mutant(
         "waiters-asked-for-in-vain",
         "a node asks on behalf of all who wait, however few elements have come",
-        "kvstore/feeds/queues.py",
+        "kvstore/feeds/blocking/wait_queues.py",
         "                left = count(keys, key, queue, coming)\n",
         "                left = 99 * count(keys, key, queue, coming)\n",
         "tests/kvstore/test_waiting.py::"
@@ -1518,7 +1518,7 @@ MUTANTS: Final = (
     Mutant(
         "element-seen-on-its-way",
         "a client sees an element that another one has waited for, and is about to get",
-        "kvstore/feeds/blocked_clients.py",
+        "kvstore/feeds/blocking/blocked_clients.py",
         "                if serving.concerns(reads):\n",
         "                if False:\n",
         "tests/kvstore/test_waiting.py::test_element_on_its_way_to_a_client_then_others_do_not_see_it",
@@ -1534,7 +1534,7 @@ MUTANTS: Final = (
     Mutant(
         "unknown-delivery-kept",
         "a node keeps what a request of unknown outcome has taken",
-        "kvstore/feeds/deliveries.py",
+        "kvstore/feeds/blocking/pop_acks.py",
         "            return name not in self._known\n",
         "            return False\n",
         "tests/kvstore/test_deliveries.py::"
@@ -1544,7 +1544,7 @@ MUTANTS: Final = (
     Mutant(
         "change-told-before-the-reply",
         "a client hears that a key has changed before it has the old value",
-        "kvstore/feeds/tracking.py",
+        "kvstore/feeds/tracking/tracker.py",
         "            if reader is None or cache.awaits_reply or not cache.has_ended:\n",
         "            if reader is None or not cache.has_ended:\n",
         "tests/kvstore/test_tracking.py::"
@@ -1562,7 +1562,7 @@ MUTANTS: Final = (
     Mutant(
         "lost-invalidation-unnoticed",
         "a client keeps an old value for ever if a link between two nodes breaks",
-        "kvstore/feeds/tracking_redirects.py",
+        "kvstore/feeds/tracking/redirects.py",
         "                if its is not None and its.count >= int(count):\n",
         "                if its is not None:\n",
         "tests/kvstore/test_tracking_redirects.py::"

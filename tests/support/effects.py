@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.data.engine.dirty_rows import Touched
-from kvstore.feeds.effects import Effects
+from kvstore.feeds.psync.command_rewrite import Effects
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.store import KeyValueStore

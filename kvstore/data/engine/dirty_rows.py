@@ -119,7 +119,7 @@ class Changes(Generic[_K]):
         self._flush: TableFlush[_K] | None = None
         self.copied: Copied | None = None  # None: nobody has a copy
         # The keys that clients wait for, and which of them have changed, with the number of their
-        # database. Both belong to ``kvstore/feeds/blocked_clients.py``.
+        # database. Both belong to ``kvstore/feeds/blocking/blocked_clients.py``.
         self.awaited: Mapping[_K, object] = {}
         self.woken: dict[tuple[int, _K], None] = {}
         self.touched: Touched | None = None  # None: nobody follows the state

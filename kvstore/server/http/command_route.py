@@ -7,7 +7,7 @@ After any other status nothing was done.
 Rule 3: nothing stands between a command that was done and its answer: that may have any length, and is
 made while it is sent.
 Rule 4: an element for which a client has waited goes back if the client ends without having read the answer
-(``kvstore/feeds/deliveries.py``). It has STALL_S to read that and close the connection.
+(``kvstore/feeds/blocking/pop_acks.py``). It has STALL_S to read that and close the connection.
 
 Words are text that has every byte: one that is not UTF-8 is a lone surrogate (PEP 383).
 """

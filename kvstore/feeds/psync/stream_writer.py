@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.data.engine.dirty_rows import Touched
-from kvstore.feeds.effects import Effects
+from kvstore.feeds.psync.command_rewrite import Effects
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_request

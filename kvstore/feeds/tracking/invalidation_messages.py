@@ -1,6 +1,6 @@
 """What clients hear in CLIENT TRACKING: the keys that they have to drop.
 
-No I/O. ``kvstore/feeds/tracking.py`` says when.
+No I/O. ``kvstore/feeds/tracking/tracker.py`` says when.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Final, Protocol
 
-from kvstore.feeds.tracking_table import Cache
+from kvstore.feeds.tracking.tracking_table import Cache
 from kvstore.protocol.resp import encode_push
 
 CHANNEL: Final = b"__redis__:invalidate"

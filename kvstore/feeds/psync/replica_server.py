@@ -22,8 +22,8 @@ from functools import partial
 from typing import Final, Literal
 
 from kvstore.feeds.output_buffers import TwoWaySocket
-from kvstore.feeds.stream_writer import StreamWriter
-from kvstore.feeds.whole_copies import CopyError, Pace, WholeCopies, WholeCopy, file_without_keys
+from kvstore.feeds.psync.full_sync import CopyError, Pace, WholeCopies, WholeCopy, file_without_keys
+from kvstore.feeds.psync.stream_writer import StreamWriter
 from kvstore.protocol.replies import Argv
 from kvstore.state.payload import PLAIN, Write
 from kvstore.state.rdb_snapshot import Dialect

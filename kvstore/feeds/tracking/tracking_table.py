@@ -4,7 +4,7 @@ A client is *noted* for the keys that it reads. It hears of the next change of s
 to read it again. In broadcast mode it hears of every change of a key that begins with its prefix.
 Databases do not matter, as in Redis: keys of the same name count as one.
 
-Pure. ``kvstore/feeds/tracking.py`` tells the clients.
+Pure. ``kvstore/feeds/tracking/tracker.py`` tells the clients.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Who stands where: the queues of waiting clients at the keys of a database, and whose turn it is.
 
-No lock, clock or socket. ``kvstore/feeds/blocked_clients.py`` uses it, and does what is due.
+No lock, clock or socket. ``kvstore/feeds/blocking/blocked_clients.py`` uses it, and does what is due.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Rule 2: from then on it is told nothing until the reply is sent. So it never kee
 replaced after the read. If that happened before the read, it drops a new value, and reads it again.
 
 So it does not matter where a read takes place: in the store, in the log, or in a script.
-``kvstore/feeds/tracking_table.py`` knows who is noted for what.
+``kvstore/feeds/tracking/tracking_table.py`` knows who is noted for what.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from itertools import islice
 from typing import Final, Protocol
 
 from kvstore.data.engine.dirty_rows import Touched
-from kvstore.feeds.tracking_messages import Listener, drops_of, encode_drops
-from kvstore.feeds.tracking_redirects import Redirects, Target
-from kvstore.feeds.tracking_table import NO_CLIENT, Cache, Mode, TrackingTable
+from kvstore.feeds.tracking.invalidation_messages import Listener, drops_of, encode_drops
+from kvstore.feeds.tracking.redirects import Redirects, Target
+from kvstore.feeds.tracking.tracking_table import NO_CLIENT, Cache, Mode, TrackingTable
 from kvstore.protocol.plain_runs import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_push

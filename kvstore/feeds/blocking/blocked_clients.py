@@ -34,10 +34,10 @@ from kvstore.commands.blocking import Places, claim_wait_ms, finds_nothing, plac
 from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import KVError, from_raft
-from kvstore.feeds.deliveries import Deliveries, Delivery
-from kvstore.feeds.queues import Pipeline, Queues, turns
-from kvstore.feeds.tracking import Tracking
-from kvstore.feeds.tracking_table import Cache
+from kvstore.feeds.blocking.pop_acks import Deliveries, Delivery
+from kvstore.feeds.blocking.wait_queues import Pipeline, Queues, turns
+from kvstore.feeds.tracking.tracker import Tracking
+from kvstore.feeds.tracking.tracking_table import Cache
 from kvstore.protocol.replies import NULL_ARRAY, Argv
 from kvstore.state.handover import StoppedError
 from kvstore.state.payload import IN_DATABASE, Write

@@ -1,0 +1,1 @@
+"""Blocking commands: blocked clients, their wait queues, and acknowledgment of pops."""

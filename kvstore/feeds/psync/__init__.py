@@ -1,0 +1,1 @@
+"""Replication to Redis and Valkey replicas by PSYNC."""
