@@ -63,7 +63,7 @@ SHARED: Final = (
 # Rooms and modules whose results depend on their input only.
 PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors"),
-    *("kvstore.feeds.pubsub", "kvstore.scripts.read_ahead"),
+    *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
     *("kvstore.state.eviction", "kvstore.state.exactly_once", "kvstore.state.payload"),
     *(
         "kvstore.state.store",

@@ -17,7 +17,7 @@ from kvstore.handlers.advertised_master import told_status
 from kvstore.handlers.discovery_commands import is_serving_primary, known_primary, sure_copies
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.notify import parse_classes, show_classes
-from kvstore.scripts.process import SCRIPT_S_MAX
+from kvstore.scripts.worker_process import SCRIPT_S_MAX
 from kvstore.service.buffer_limits import parse_limits, show_limits
 from kvstore.service.rdb_saves import FILE_NAME, parse_points
 from kvstore.service.redis_config import (

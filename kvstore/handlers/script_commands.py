@@ -15,8 +15,8 @@ from kvstore.errors import BadRequestError, KVError
 from kvstore.handlers.subcommands import Subcommand, Subcommands
 from kvstore.protocol.replies import OK, Argv, EncodedReply, Reply
 from kvstore.protocol.resp import ReplyParser
-from kvstore.scripts.job import Job, Outcome
 from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, sha_of, text_of
+from kvstore.scripts.script_request import Job, Outcome
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service

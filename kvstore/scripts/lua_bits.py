@@ -1,7 +1,7 @@
 """What scripts do with the bits of numbers: the libraries ``bit`` and ``struct``, and floats for ``cmsgpack``.
 
 Lua 5.1 has no operators for bits, so this is in Python. No exception may get to Lua (rule 1 of
-``kvstore/scripts/lua.py``). A function returns False instead, the number of the argument that is wrong (0: none)
+``kvstore/scripts/lua_sandbox.py``). A function returns False instead, the number of the argument that is wrong (0: none)
 and the reason.
 
 As in Redis, down to what C makes of numbers that do not fit.

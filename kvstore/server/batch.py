@@ -19,7 +19,7 @@ from kvstore.errors import KVError, NoPrimaryError, from_raft
 from kvstore.protocol.parser import Item
 from kvstore.protocol.plain_runs import PLAIN, PlainSets
 from kvstore.protocol.replies import Argv
-from kvstore.scripts.job import Outcome
+from kvstore.scripts.script_request import Outcome
 from kvstore.server import accounting, operations
 from kvstore.server.admission import admit
 from kvstore.server.connection import RECEIVE_BYTES, Connection, State

@@ -20,7 +20,7 @@ from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.protocol.plain_runs import PlainGets, PlainSets
 from kvstore.protocol.replies import OK, Argv
-from kvstore.scripts.job import Job, OnDone, Outcome, StepFailedError
+from kvstore.scripts.script_request import Job, OnDone, Outcome, StepFailedError
 from kvstore.server.admission import admit
 from kvstore.server.request import Request
 from kvstore.service.service import Service

@@ -27,7 +27,7 @@ from kvstore.errors import (
     TooLargeError,
     from_raft,
 )
-from kvstore.scripts.job import Outcome
+from kvstore.scripts.script_request import Outcome
 from kvstore.server import accounting, admission, operations
 from kvstore.server.operations import Unread
 from kvstore.server.request import Request, Transaction

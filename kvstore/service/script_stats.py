@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.feeds.monitor import Monitors
-from kvstore.scripts.observer import Call, Calls
+from kvstore.scripts.call_observer import Call, Calls
 from kvstore.service.stats import Statistics
 from kvstore.state.state_machine import StoreMachine
 
 
 class ScriptCalls:
-    """Notes what scripts do. See ``Observer`` in ``kvstore/scripts/observer.py``, also for the threads."""
+    """Notes what scripts do. See ``Observer`` in ``kvstore/scripts/call_observer.py``, also for the threads."""
 
     def __init__(
         self,

@@ -25,7 +25,7 @@ class JobAnswer(NamedTuple):
     replies: Sequence[bytes]
     entry_index: int  # that the log has it at
     has_written: bool = False
-    calls: bytes = b""  # as ``kvstore/scripts/observer.py`` encodes them
+    calls: bytes = b""  # as ``kvstore/scripts/call_observer.py`` encodes them
 
 
 def answer_request(name: bytes, replies: Sequence[bytes], writes: Sequence[Write] = ()) -> Argv:

@@ -15,12 +15,12 @@ import pytest
 
 from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
-from kvstore.scripts import attempts
-from kvstore.scripts.attempts import TRIES_MAX, Attempt, Attempts
-from kvstore.scripts.job import Job, Outcome
+from kvstore.scripts import speculative
 from kvstore.scripts.runner import TURN_BYTES_MAX
+from kvstore.scripts.script_batch import Turn
 from kvstore.scripts.script_cache import ScriptCache, sha_of
-from kvstore.scripts.turn import Turn
+from kvstore.scripts.script_request import Job, Outcome
+from kvstore.scripts.speculative import TRIES_MAX, Attempt, Attempts
 from kvstore.server.listener import TCPServer
 from kvstore.state.payload import IN_DATABASE, Write
 from kvstore.state.slow_log import SlowLog
@@ -53,7 +53,7 @@ class Tried:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 1000.0
-        monkeypatch.setattr(attempts, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        monkeypatch.setattr(speculative, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         self.results: list[Result] = []
         self.runs_count = 0
         self.forwarded: list[Job] = []
@@ -168,7 +168,7 @@ def test_script_that_needs_the_primary_then_goes_there_at_once_for_a_while(
     tried.ask([call(READ)])
     assert (tried.runs_count, len(tried.forwarded)) == (1, 2)
 
-    tried.now_s += attempts.AWAY_S
+    tried.now_s += speculative.AWAY_S
     if result is takes_long:
         tried.ask([call(READ)])  # its process was ended, and another one has to start
     tried.ask([call(READ)])

@@ -16,9 +16,9 @@ from kvstore.data.engine.execution_context import Moment
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply
-from kvstore.scripts import sent_rows
-from kvstore.scripts.copied_state import CopiedState
-from kvstore.scripts.sent_rows import SentRows
+from kvstore.scripts import row_sync
+from kvstore.scripts.row_sync import SentRows
+from kvstore.scripts.worker_state import CopiedState
 from kvstore.server.listener import TCPServer
 from kvstore.state.payload import PLAIN, decode_payload
 from kvstore.state.store import KeyValueStore
@@ -148,7 +148,7 @@ def test_copy_while_others_write_and_entries_get_lost_stays_true(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has the rows of the store, and scripts hear from it what they would hear from the store."""
-    monkeypatch.setattr(sent_rows, "ROWS_BYTES_MAX", 400_000)
+    monkeypatch.setattr(row_sync, "ROWS_BYTES_MAX", 400_000)
     chance, turns = random.Random(seed), Turns()
     for _ in range(150):
         others, ours = ([some_command(chance) for _ in range(chance.randrange(20))] for _ in "ab")

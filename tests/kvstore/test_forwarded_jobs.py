@@ -12,9 +12,9 @@ import pytest
 from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv, EncodedReply
 from kvstore.scripts.forwarded import ForwardedJobs
-from kvstore.scripts.job import Job, Outcome
+from kvstore.scripts.scheduler import NotBusyError
 from kvstore.scripts.script_cache import ScriptCache
-from kvstore.scripts.scripts import NotBusyError
+from kvstore.scripts.script_request import Job, Outcome
 from kvstore.server.listener import TCPServer
 from kvstore.state.jobs import JobAnswer, answer_request, decode_answer
 from kvstore.state.payload import PLAIN, Write, encode_words

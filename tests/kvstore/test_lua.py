@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import OK, Reply, SetReply
-from kvstore.scripts.lua import MEMORY_BYTES_MAX, Sandbox, ScriptError
+from kvstore.scripts.lua_sandbox import MEMORY_BYTES_MAX, Sandbox, ScriptError
 
 pytest.importorskip("lupa")
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv
-from kvstore.scripts.job import Job
+from kvstore.scripts.script_request import Job
 from kvstore.server.listener import TCPServer
 from kvstore.state.payload import PLAIN
 from kvstore.state.store import KeyValueStore

@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from kvstore.protocol.replies import Double, Pairs, Reply, SetReply
-from kvstore.scripts.read_ahead import ReadAhead, Walk
+from kvstore.scripts.prefetch import ReadAhead, Walk
 
 IDS = [b"%d" % number for number in range(3000, 0, -1)]
 CHANCE = random.Random(1)

@@ -8,9 +8,9 @@ from kvstore.commands.registry import COMMANDS
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv
-from kvstore.scripts import observer
-from kvstore.scripts.observer import CallNotes, Calls, decode_shown, encode_shown, read_calls
-from kvstore.scripts.process import NONSENSE
+from kvstore.scripts import call_observer
+from kvstore.scripts.call_observer import CallNotes, Calls, decode_shown, encode_shown, read_calls
+from kvstore.scripts.worker_process import NONSENSE
 from kvstore.state.payload import decode_words, encode_words
 
 
@@ -46,7 +46,7 @@ def test_error_that_a_script_passes_on_then_the_server_learns_that() -> None:
 def test_calls_when_they_are_long_then_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """MONITOR and the eviction of keys may not make a script fail, or fill the memory."""
     for limit in ("KEYS_BYTES_MAX", "WORDS_BYTES_MAX"):
-        monkeypatch.setattr(observer, limit, 300)
+        monkeypatch.setattr(call_observer, limit, 300)
     notes = CallNotes()
     notes.begin_turn(wants_words=True)
 

@@ -26,10 +26,10 @@ from kvstore.access.users import default_user
 from kvstore.commands import registry
 from kvstore.data.dump import with_trailer
 from kvstore.protocol.replies import EncodedReply
-from kvstore.scripts import process as script_process
-from kvstore.scripts import scripts
-from kvstore.scripts.job import Job
+from kvstore.scripts import scheduler as scripts
+from kvstore.scripts import worker_process as script_process
 from kvstore.scripts.runner import TURN_BYTES_MAX
+from kvstore.scripts.script_request import Job
 from kvstore.server.listener import TCPServer
 from kvstore.service import stats as stats_module
 from kvstore.state.payload import IN_DATABASE
@@ -653,9 +653,9 @@ def test_script_when_memory_is_short_then_its_flags_decide(
     [
         ("subprocess.Popen", OSError("Too many open files")),
         ("subprocess.Popen", AttributeError("this Python lacks something")),
-        ("kvstore.scripts.scripts.Turn", TypeError("a mistake before the script")),
-        ("kvstore.scripts.turn.read_calls", TypeError("a mistake after it")),
-        ("kvstore.scripts.scripts.encode_batch", MemoryError("no room for the entry")),
+        ("kvstore.scripts.scheduler.Turn", TypeError("a mistake before the script")),
+        ("kvstore.scripts.script_batch.read_calls", TypeError("a mistake after it")),
+        ("kvstore.scripts.scheduler.encode_batch", MemoryError("no room for the entry")),
     ],
 )
 def test_script_when_anything_goes_wrong_then_the_node_goes_on(
@@ -962,7 +962,7 @@ def test_scripts_that_write_too_much_together_when_the_lead_is_lost_then_each_is
     node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those that fit into the first entry fail with it. The last one runs again."""
-    monkeypatch.setattr("kvstore.scripts.scripts.COMMANDS_BYTES_MAX", 10_000)
+    monkeypatch.setattr("kvstore.scripts.scheduler.COMMANDS_BYTES_MAX", 10_000)
     ends: SimpleQueue[tuple[bytes, object]] = SimpleQueue()
 
     def job(key: bytes) -> Job:
@@ -985,7 +985,7 @@ def test_scripts_that_write_too_much_together_are_in_several_entries(
     connect: Connect, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One that writes too much alone gets an error."""
-    monkeypatch.setattr("kvstore.scripts.scripts.COMMANDS_BYTES_MAX", 10_000)
+    monkeypatch.setattr("kvstore.scripts.scheduler.COMMANDS_BYTES_MAX", 10_000)
     append = "return redis.call('APPEND', KEYS[1], string.rep('x', ARGV[1]))"
 
     def write(client: redis.Redis) -> None:

@@ -17,9 +17,9 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.errors import BadRequestError
-from kvstore.scripts import process as script_process
-from kvstore.scripts.job import Job
+from kvstore.scripts import worker_process as script_process
 from kvstore.scripts.runner import TURN_BYTES_MAX
+from kvstore.scripts.script_request import Job
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import eventually

@@ -1268,7 +1268,7 @@ MUTANTS: Final = (
     Mutant(
         "overlap-on-another-copy",
         "a turn of scripts goes on though the store has not come to the state of the copy",
-        "kvstore/scripts/supply.py",
+        "kvstore/scripts/row_sync.py",
         "before.left[1] == sent.last_id()",
         "True",
         "tests/kvstore/test_scripts.py::test_scripts_that_overlap_see_what_those_before_them_have_written",

@@ -1,12 +1,12 @@
 """Scripts on the primary: their turns, and their writes.
 
 Scripts that wait are run in *turns*. All scripts of a turn run one after the other in a process of
-their own (``kvstore/scripts/process.py``), each on what those before it have written. What they wrote
+their own (``kvstore/scripts/worker_process.py``), each on what those before it have written. What they wrote
 goes into one entry of the log, together with the state that they saw (``transactions.Basis``).
 
 Rule 1: safety rests on the basis. If anything has changed between what a turn read and its entry, the
 entry does nothing, on every node, and the scripts run again. The process may have read it in an earlier
-turn: ``kvstore/scripts/sent_rows.py`` says why that is still the state of the basis.
+turn: ``kvstore/scripts/row_sync.py`` says why that is still the state of the basis.
 Rule 2: the gate gives progress. While it is closed, the writes of other clients wait instead of
 spoiling the basis. It opens whatever happens, and after a moment even for a script that goes on:
 an endless loop must not hold up others.
@@ -18,7 +18,7 @@ nothing needs no entry, but has to confirm that this node still leads, as any re
 Rule 5: if many scripts wait, and nobody else, turns *overlap*. A turn is *held* until the next one runs in
 the process, on the state that the first has left there. Only then the entry of the first is made and
 applied. The second has an entry only if the store has come to that very state.
-Rule 6: a secondary runs scripts too, but keeps nothing that they write: ``kvstore/scripts/attempts.py`` says what
+Rule 6: a secondary runs scripts too, but keeps nothing that they write: ``kvstore/scripts/speculative.py`` says what
 becomes of them. They need no gate and no entry.
 Rule 7: whatever goes wrong with a script, its client gets an error, and the node goes on. A script that
 ended this node could end all others too: each next primary would run it.
@@ -43,14 +43,14 @@ from kvstore.data.engine.unique_times import ASK_FOR_TIME, digit_of_term
 from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.protocol.resp import error_text
-from kvstore.scripts.attempts import Attempt
-from kvstore.scripts.gate import Gate
-from kvstore.scripts.job import PATIENCE_S, Job
-from kvstore.scripts.observer import Calls, Observer, encode_shown
-from kvstore.scripts.process import SCRIPT_S_MAX, JobFailedError, ScriptProcess
+from kvstore.scripts.call_observer import Calls, Observer, encode_shown
+from kvstore.scripts.row_sync import Supply
+from kvstore.scripts.script_batch import Orders, Turn, step_of
 from kvstore.scripts.script_cache import ScriptCache
-from kvstore.scripts.supply import Supply
-from kvstore.scripts.turn import Orders, Turn, step_of
+from kvstore.scripts.script_request import PATIENCE_S, Job
+from kvstore.scripts.speculative import Attempt
+from kvstore.scripts.worker_process import SCRIPT_S_MAX, JobFailedError, ScriptProcess
+from kvstore.scripts.write_gate import Gate
 from kvstore.state.jobs import answer_request
 from kvstore.state.payload import PLAIN, Write, encode_batch
 from kvstore.state.state_machine import StoreMachine
@@ -74,7 +74,7 @@ GATHER_S: Final = 0.002
 OVERLAP_S_MIN: Final = 0.002
 # How long turns do not overlap after one that could not.
 APART_S: Final = 0.1
-# What scripts may write until the process forgets it: see ``kvstore/scripts/sent_rows.py``.
+# What scripts may write until the process forgets it: see ``kvstore/scripts/row_sync.py``.
 KEPT_BYTES_MAX: Final = 2 * 1024 * 1024
 _KEPT_OVERHEAD_BYTES: Final = 500  # of each command
 # How long a script waits for a row while the last turn is committed. Its own time is running.

@@ -1,6 +1,6 @@
-"""One turn: the jobs that the process for scripts does at a time, in the words of ``kvstore/scripts/pipe.py``.
+"""One turn: the jobs that the process for scripts does at a time, in the words of ``kvstore/scripts/worker_protocol.py``.
 
-``kvstore/scripts/scripts.py`` says when they have their turn, and what becomes of what they wrote.
+``kvstore/scripts/scheduler.py`` says when they have their turn, and what becomes of what they wrote.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from kvstore.commands.dispatch import check
 from kvstore.errors import BadRequestError
 from kvstore.protocol.command import Command
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
-from kvstore.scripts.job import Job
-from kvstore.scripts.observer import Calls, read_calls
+from kvstore.scripts.call_observer import Calls, read_calls
 from kvstore.scripts.script_cache import sha_of
+from kvstore.scripts.script_request import Job
 from kvstore.state.payload import Envelope, Write, enclosed, in_words
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import Basis

@@ -1,7 +1,7 @@
 """The state as far as scripts have needed it, in the process that runs them.
 
 Commands work on it as they do on the store. What they need and is not here is asked for. How the copy
-stays true: see ``kvstore/scripts/sent_rows.py``, the server's side.
+stays true: see ``kvstore/scripts/row_sync.py``, the server's side.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from kvstore.data.engine.scan_order import KeyOrder
 from kvstore.data.engine.value_types import Value, WrongTypeError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.scripts.read_ahead import ReadAhead, Walk
+from kvstore.scripts.prefetch import ReadAhead, Walk
 from kvstore.version import BLOCKS_LEVEL
 
 # Asks the server, and returns its answer.

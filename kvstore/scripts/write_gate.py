@@ -1,4 +1,4 @@
-"""Where the writes of others wait for a turn of scripts: see rule 2 in ``kvstore/scripts/scripts.py``."""
+"""Where the writes of others wait for a turn of scripts: see rule 2 in ``kvstore/scripts/scheduler.py``."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ Rule 1: no Python object is within a script's reach. Lua functions hide those of
 whatever these raise into errors of Lua. A script that got hold of a Python object all the same could
 only call it.
 Rule 2: whatever a script does can cost memory and time only. Both are limited from outside: by
-``kvstore/scripts/process.py``, which runs this in a process of its own.
+``kvstore/scripts/worker_process.py``, which runs this in a process of its own.
 
 A script's reply is written in RESP here, because Redis' conversions depend on the types of Lua.
 """

@@ -141,7 +141,7 @@ class CallNotes:
 
 
 def read_calls(rows: Sequence[Argv]) -> Calls:
-    """What these rows say. Raises NONSENSE: see ``kvstore/scripts/process.py``."""
+    """What these rows say. Raises NONSENSE: see ``kvstore/scripts/worker_process.py``."""
     (kind, text), *others = rows
     if kind != b"CALLS" or len(text) > _COUNTS_BYTES_MAX:
         raise ValueError("scripts have to say first how much they have called")

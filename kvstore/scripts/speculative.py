@@ -23,10 +23,10 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.protocol.replies import EncodedReply
-from kvstore.scripts.job import Job
-from kvstore.scripts.observer import Observer
+from kvstore.scripts.call_observer import Observer
+from kvstore.scripts.script_batch import Turn
 from kvstore.scripts.script_cache import ScriptCache, sha_of
-from kvstore.scripts.turn import Turn
+from kvstore.scripts.script_request import Job
 from kvstore.state.slow_log import SlowLog
 from raft.core.errors import RaftError
 from raft.node import RaftNode

@@ -25,7 +25,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
-from kvstore.scripts.pipe import Pipe, PipeError
+from kvstore.scripts.worker_protocol import Pipe, PipeError
 from kvstore.version import VERSION
 
 # As Redis' busy-reply-threshold, after which it would take SCRIPT KILL. Nothing of a script is done
@@ -80,7 +80,7 @@ class ScriptProcess:
         words = (*map(str, fds), redis_version, VERSION)
         try:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "kvstore.scripts.process", *words],
+                [sys.executable, "-m", "kvstore.scripts.worker_process", *words],
                 cwd=_ROOT,
                 env={**os.environ, "PYTHONSAFEPATH": ""},  # else it would not look there
                 pass_fds=fds,

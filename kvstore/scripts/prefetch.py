@@ -10,7 +10,7 @@ those that it asked for before. If none was needed, it stops, until scripts go o
 Rule 2: a list costs nothing until a key is missing, and then no more than a part of the question does,
 however long the list is.
 
-No I/O. ``kvstore/scripts/copied_state.py`` asks the questions.
+No I/O. ``kvstore/scripts/worker_state.py`` asks the questions.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ and the process answers either with a question, or with what the jobs came to:
                                                               which are in RESP, and the microseconds of
                                                               each step that was done; "" for null.
                                                               The last jobs may be missing
-      call*                                                   see kvstore/scripts/observer.py
+      call*                                                   see kvstore/scripts/call_observer.py
     TORN                                                      no job has ended: see below
 
 These are the rows. Without what stands in brackets there is none:
