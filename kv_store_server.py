@@ -43,8 +43,9 @@ from kvstore import manual
 from kvstore.handlers import cluster_config
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.handlers.advertised_master import Announcer
-from kvstore.node import logs
+from kvstore.node import log_output
 from kvstore.node.backup_schedule import BackupSchedule
+from kvstore.node.cluster_secret import ProofRule, SecretFile, SecretFileError
 from kvstore.node.health import HealthChecks
 from kvstore.node.host import (
     fit_to_host,
@@ -65,7 +66,6 @@ from kvstore.node.joining import (
     open_identity,
     other_role,
 )
-from kvstore.node.secret import ProofRule, SecretFile, SecretFileError
 from kvstore.server.executor import answer_peer
 from kvstore.server.http.port import HttpPort
 from kvstore.server.listener import TCPServer
@@ -81,10 +81,10 @@ from kvstore.settings.config import (
 from kvstore.settings.parsing import parse_settings, service_links
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.settings.validation import check_file, check_files
-from kvstore.state.memory import cache_bytes
+from kvstore.state.memory_budget import cache_bytes
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.state_rows import StateDbError
+from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.apply.witness import WitnessMachine
@@ -148,7 +148,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     # Blocked in every thread, so that ``main`` can wait for them. A handler would run only when
     # main wakes, and a signal that the kernel gives to another thread does not wake it.
     signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *OTHER_SIGNALS))
-    logs.set_up(settings)
+    log_output.set_up(settings)
     log.info("starting version=%s python=%s", PROGRAM.version, sys.version.split()[0])
     _warn_of_choices(settings)
     for name in service_links(environ):

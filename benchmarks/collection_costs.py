@@ -45,7 +45,7 @@ from benchmarks.systems import (
     wait_until,
 )
 from kvstore.state.state_file import StateDb
-from kvstore.state.state_rows import StateHeader
+from kvstore.state.state_schema import StateHeader
 
 
 class Kind(NamedTuple):

@@ -24,7 +24,7 @@ import redis
 
 from benchmarks.blocks import MILLION, new_store, write
 from kvstore.protocol.resp import encode_pieces
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import KeyValueStore
 
 _STEP: Final = 1000  # elements that one request adds

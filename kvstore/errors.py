@@ -6,7 +6,7 @@ Rule 2: ``code`` is the error's word in the line language, ``resp_code`` the fir
 in RESP. Redis' clients repeat a request by themselves after some words (MOVED, CLUSTERDOWN, LOADING
 ...). Only definite errors have those.
 
-No I/O. ``kvstore/protocol/resp.py`` and ``kvstore/commands/lines.py`` put these on the wire.
+No I/O. ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py`` put these on the wire.
 """
 
 from __future__ import annotations

@@ -51,8 +51,16 @@ SHARED: Final = (
         "kvstore.node.host",
         "kvstore.node.unused_data",
     ),
-    *("kvstore.state.snapshots", "kvstore.state.state_rows", "kvstore.state.rescue"),  # for backups
-    *("kvstore.state.past", "kvstore.state.store", "kvstore.data.engine.keyspace"),  # for restores
+    *(
+        "kvstore.state.snapshots",
+        "kvstore.state.state_schema",
+        "kvstore.state.log_replay",
+    ),  # for backups
+    *(
+        "kvstore.state.point_in_time",
+        "kvstore.state.store",
+        "kvstore.data.engine.keyspace",
+    ),  # for restores
     *(
         "kvstore.data.value_export",
         "kvstore.data.dump",
@@ -64,7 +72,7 @@ SHARED: Final = (
 PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
-    *("kvstore.state.eviction", "kvstore.state.exactly_once", "kvstore.state.payload"),
+    *("kvstore.state.eviction", "kvstore.state.sessions", "kvstore.state.entry_payload"),
     *(
         "kvstore.state.store",
         "raft.apply.hash_check",
@@ -301,7 +309,7 @@ def test_no_module_imports_pickle() -> None:
 READS_OWN_JSON: Final = {
     *("raft.storage.wal_format", "kvstore.manager.nodes", "kvstore.manager.processes"),
     "kvstore.client.loader",  # its position
-    "kvstore.commands.lines",  # the reply of a command of this process
+    "kvstore.commands.text_protocol",  # the reply of a command of this process
 }
 
 

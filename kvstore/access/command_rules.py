@@ -20,8 +20,8 @@ from typing import Final
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import whole_text
-from kvstore.protocol.command import Command
-from kvstore.protocol.redis_names import MISSING_COMMANDS, MODULE_CATEGORIES, NEWER_COMMANDS
+from kvstore.protocol.command_spec import Command
+from kvstore.protocol.redis_command_names import MISSING_COMMANDS, MODULE_CATEGORIES, NEWER_COMMANDS
 
 # What ACL CAT lists.
 CATEGORIES: Final[Sequence[str]] = [

@@ -10,7 +10,7 @@ Rule 3: a user may do what one of its *selectors* allows alone, as ``(%R~config:
 may do by its other rules.
 Rule 4: one key pattern must grant all that a command does with a key. Two patterns do not add up.
 
-Pure. ``kvstore/access/command_rules.py`` has the rules for commands. ``kvstore/access/access.py`` knows who
+Pure. ``kvstore/access/command_rules.py`` has the rules for commands. ``kvstore/access/access_control.py`` knows who
 is who on a node, ``kvstore/handlers/acl_commands.py`` has the commands.
 """
 
@@ -32,8 +32,8 @@ from kvstore.data.basic_types.strings import set_reads
 from kvstore.data.sort import sort_options
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import printable, word_of
-from kvstore.protocol.command import Command
-from kvstore.protocol.patterns import Matcher, compile_glob, parts_of
+from kvstore.protocol.command_spec import Command
+from kvstore.protocol.glob_patterns import Matcher, compile_glob, parts_of
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.settings.passwords import DEFAULT_USER

@@ -34,7 +34,7 @@ class SessionHandle:
     """A session as its client holds it: the id, and serials for the writes.
 
     Many calls of many threads may be under way in it. The cluster's record of the session is in
-    ``kvstore/state/exactly_once.py``.
+    ``kvstore/state/sessions.py``.
     """
 
     def __init__(self, session_id: int) -> None:

@@ -74,8 +74,8 @@ from kvstore.errors import (
     OutcomeUnknownError,
     SerialReusedError,
 )
+from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
-from kvstore.protocol.values import json_or_text, text_or_json_bytes
 from kvstore.settings.address import Address
 
 # One argument of a request, as a caller may write it; text becomes UTF-8.

@@ -21,7 +21,7 @@ from kvstore.client import json_fields, json_values
 from kvstore.client.json_fields import all_pairs, is_blank, shown
 from kvstore.data.rdb.serialization import Content
 from kvstore.errors import BadRequestError
-from kvstore.protocol.values import SpelledFloat, text_or_json_bytes
+from kvstore.protocol.json_values import SpelledFloat, text_or_json_bytes
 
 T = TypeVar("T")
 

@@ -24,8 +24,8 @@ from kvstore import manual
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
 from kvstore.client.screen import escaped, print_error
 from kvstore.commands.dispatch import check
-from kvstore.commands.lines import TYPED_WORD, split_line
 from kvstore.commands.registry import COMMANDS, acting, is_asked_for, without_secrets
+from kvstore.commands.text_protocol import TYPED_WORD, split_line
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -34,8 +34,9 @@ from kvstore.errors import (
     OutcomeUnknownError,
 )
 from kvstore.protocol.arguments import parse_int
-from kvstore.protocol.command import Command
-from kvstore.protocol.redis_names import REDIS_ALONE, module_hint
+from kvstore.protocol.command_spec import Command
+from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
+from kvstore.protocol.redis_command_names import REDIS_ALONE, module_hint
 from kvstore.protocol.replies import (
     OK,
     Argv,
@@ -46,7 +47,6 @@ from kvstore.protocol.replies import (
     RepeatedReply,
     Reply,
 )
-from kvstore.protocol.values import json_or_text, text_or_json_bytes
 from raft.util.text_file import without_mark
 
 HELP_WIDTH: Final = 100

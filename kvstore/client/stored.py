@@ -20,8 +20,8 @@ from typing import Protocol, cast, overload
 
 from kvstore.client.pool import JSONValue, expect
 from kvstore.errors import BadRequestError
+from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
-from kvstore.protocol.values import json_or_text, text_or_json_bytes
 
 # A member of a set: what JSON has of values that Python can hash.
 Member = str | int | float | bool | None

@@ -22,9 +22,9 @@ from typing import Final, NamedTuple, Self, cast
 from kvstore.client.pool import JSONValue, NodeConnection, expect, seconds_until
 from kvstore.commands.change_messages import FIELDS
 from kvstore.errors import ChangesGoneError, KVError, NoPrimaryError
+from kvstore.protocol.json_values import json_or_text
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.protocol.values import json_or_text
 from kvstore.settings.address import Address
 
 # A node says every 5 s how far it is. After such a silence another one is asked.

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import Final
 
-from kvstore.commands.lines import encode_line, encode_reply, line_key, line_value
+from kvstore.commands.text_protocol import encode_line, encode_reply, line_key, line_value
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_push

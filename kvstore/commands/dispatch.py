@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from kvstore.commands.look_ups import counting
+from kvstore.commands.key_stats import counting
 from kvstore.commands.registry import (
     COMMANDS,
     DECLARED,
@@ -25,7 +25,7 @@ from kvstore.data.stream import group_commands
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol import request_checks
 from kvstore.protocol.arguments import printable, wrong_arity
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import KEY_BYTES_MAX, SESSION_WORDS
 from kvstore.version import PROGRAM

@@ -22,8 +22,8 @@ from kvstore.data.stream import ack_commands, group_commands, stream_commands, x
 from kvstore.data.zset import geo, member_commands, range_commands, union_commands
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import fits, printable, wrong_arity
-from kvstore.protocol.command import Command
-from kvstore.protocol.redis_names import module_hint
+from kvstore.protocol.command_spec import Command
+from kvstore.protocol.redis_command_names import module_hint
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import SESSION_WORDS, check_eval
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from kvstore.protocol.command import ALL, NONE, ONE, Command
+from kvstore.protocol.command_spec import ALL, NONE, ONE, Command
 from kvstore.protocol.request_checks import (
     check_bgsave,
     check_channel,
@@ -221,7 +221,7 @@ TABLE: Final = (
             "Checks that this node counts correctly in HyperLogLogs."),
 )
 
-# No client may send these. Servers write them into the log for themselves (``kvstore/state/upkeep.py``),
+# No client may send these. Servers write them into the log for themselves (``kvstore/state/internal_entries.py``),
 # or for a client that has ended a transaction.
 INTERNAL_TABLE: Final = (
     _transaction("EXEC basis count [condition ...] [command ...]", -3, "write", NONE, _OURS,
@@ -232,16 +232,16 @@ INTERNAL_TABLE: Final = (
             "version.",
             level=4),
     _scripting("JOB name text", 3, "write", NONE, _OURS,
-               "Asks the primary for what a client at another node wants, see kvstore/state/jobs.py.",
+               "Asks the primary for what a client at another node wants, see kvstore/state/forwarded_scripts.py.",
                level=6),
     _scripting("CALLED name text", 3, "write", NONE, _OURS,
-               "Tells what the scripts of a job have called, see kvstore/state/jobs.py.",
+               "Tells what the scripts of a job have called, see kvstore/state/forwarded_scripts.py.",
                level=7),
     _scripting("ANSWER name count [reply ...] [EXEC ...]", -3, "write", NONE, _OURS,
                "Ends a job: what it came to, and what it has written.",
                level=6),
     _generic("DELIVER name command ...", -3, "write", NONE, _OURS,
-             "Does a blocking command, see kvstore/state/undelivered.py.",
+             "Does a blocking command, see kvstore/state/unacked_pops.py.",
              level=6),
     _generic("DELIVERED name [name ...]", -2, "write", NONE, _OURS,
              "Forgets what would undo these.",

@@ -23,7 +23,7 @@ from kvstore.protocol.arguments import (
     printable,
     syntax_error,
 )
-from kvstore.protocol.patterns import Matcher, compile_glob
+from kvstore.protocol.glob_patterns import Matcher, compile_glob
 from kvstore.protocol.replies import OK, Argv, Later, Reply, SimpleString
 
 commands: Final = Commands("generic")

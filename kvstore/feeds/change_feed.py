@@ -32,8 +32,8 @@ from kvstore.errors import ChangesGoneError, KVError
 from kvstore.feeds.output_buffers import Outbox
 from kvstore.feeds.recent_changes import Item, RecentChanges, writes_in
 from kvstore.feeds.watcher_index import WatchIndex, literal_start
-from kvstore.protocol.patterns import compile_glob
-from kvstore.protocol.plain_runs import PlainSets
+from kvstore.protocol.fast_path import PlainSets
+from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.state_machine import StoreMachine
 

@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.dirty_rows import Touched
-from kvstore.protocol.plain_runs import PlainSets
+from kvstore.protocol.fast_path import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.state_machine import StoreMachine
 

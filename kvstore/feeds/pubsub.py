@@ -19,7 +19,7 @@ from enum import Enum
 from typing import Final, Protocol
 
 from kvstore.errors import TooLargeError
-from kvstore.protocol.patterns import Matcher, compile_glob, glob_match
+from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_push
 

@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 
 from kvstore.commands.change_messages import Change
-from kvstore.protocol.plain_runs import CRLF, plain_sets
+from kvstore.protocol.fast_path import CRLF, plain_sets
 
 # The changes of one write. Or plain SETs of database 0 as they were sent, with a revision for each.
 Item = tuple[Change, ...] | bytes

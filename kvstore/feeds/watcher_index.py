@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Generic, TypeVar
 
-from kvstore.protocol.patterns import Matcher
+from kvstore.protocol.glob_patterns import Matcher
 
 W = TypeVar("W")
 

@@ -21,13 +21,13 @@ from kvstore.commands import registry
 from kvstore.errors import BadRequestError, NotYetKnownError
 from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
 from kvstore.protocol.arguments import parse_int, printable, syntax_error, whole_text, word_of
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 from kvstore.state.store import USER
 from kvstore.version import USERS_LEVEL
 

@@ -36,10 +36,10 @@ from kvstore.settings.config import Settings
 from kvstore.settings.parsing import parse_node_id
 from kvstore.shards import Shard
 from kvstore.state.eviction import has_candidates
-from kvstore.state.memory import data_bytes_max
+from kvstore.state.memory_budget import data_bytes_max
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.state_rows import StateDbError
+from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM, WITNESS_LEVEL
 from raft.core.entries import encode_entries

@@ -18,7 +18,7 @@ from typing import Final
 from kvstore.handlers.config_parameters import FOR_ALL_NODES, FOR_THIS_NODE, checked, value_of
 from kvstore.protocol.arguments import printable
 from kvstore.service.service import Service
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 from kvstore.state.store import SETTINGS
 from kvstore.version import SETTINGS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError

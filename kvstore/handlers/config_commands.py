@@ -16,7 +16,7 @@ from kvstore.handlers import cluster_config
 from kvstore.handlers.config_parameters import FOR_ALL_NODES, PARAMETERS, Put, checked, value_of
 from kvstore.handlers.subcommands import Subcommand, Subcommands
 from kvstore.protocol.arguments import printable, syntax_error
-from kvstore.protocol.patterns import glob_match
+from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import Question

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from kvstore.handlers.advertised_master import told_status
 from kvstore.handlers.discovery_commands import is_serving_primary, known_primary, sure_copies
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.notify import parse_classes, show_classes
+from kvstore.protocol.keyspace_events import parse_classes, show_classes
 from kvstore.scripts.worker_process import SCRIPT_S_MAX
 from kvstore.service.buffer_limits import parse_limits, show_limits
 from kvstore.service.rdb_saves import FILE_NAME, parse_points
@@ -35,7 +35,7 @@ from kvstore.service.redis_config import (
 from kvstore.service.service import Service
 from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
 from kvstore.settings.open_files import clients_allowed
-from kvstore.state.memory import memory_of_host, memory_warnings
+from kvstore.state.memory_budget import memory_of_host, memory_warnings
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from kvstore.service.client import Client
 from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
 from kvstore.service.stats import Timer
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 from kvstore.state.slow_log import SlowCommand
 
 

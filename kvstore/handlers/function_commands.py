@@ -14,13 +14,13 @@ from kvstore.errors import BadRequestError
 from kvstore.handlers.script_commands import answer_in, check_flush, kill, run_job
 from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.patterns import glob_match
+from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
-from kvstore.state import libraries
-from kvstore.state.libraries import Library
+from kvstore.state import function_libraries
+from kvstore.state.function_libraries import Library
 from kvstore.state.store import LIBRARIES
 from kvstore.version import FUNCTIONS_LEVEL
 
@@ -31,14 +31,14 @@ def _libraries(client: Client) -> list[Library]:
     service.proposals.catch_up()
     with service.machine.lock:
         text = service.store.system_text(LIBRARIES)
-    return libraries.decode_libraries(text or b"")
+    return function_libraries.decode_libraries(text or b"")
 
 
 def _change(client: Client, change: Callable[[list[Library]], Sequence[Library]]) -> None:
     """Set the libraries to what ``change`` makes of them."""
 
     def change_text(old: bytes) -> bytes | None:
-        new = libraries.encode_libraries(change(libraries.decode_libraries(old)))
+        new = function_libraries.encode_libraries(change(function_libraries.decode_libraries(old)))
         return None if new == old else new
 
     client.service.proposals.change_text(LIBRARIES, FUNCTIONS_LEVEL, change_text)
@@ -47,10 +47,10 @@ def _change(client: Client, change: Callable[[list[Library]], Sequence[Library]]
 def _loaded(client: Client, codes: Sequence[bytes]) -> list[Library]:
     """What these are, after the process for scripts has loaded them. Raises KVError."""
     for code in codes:
-        libraries.name_of(code)
+        function_libraries.name_of(code)
     replies = run_job(client, [[b"FUNCTION", b"LOAD", code] for code in codes])
     return [
-        libraries.library_of(code, answer_in(reply))
+        function_libraries.library_of(code, answer_in(reply))
         for code, reply in zip(codes, replies, strict=True)
     ]
 
@@ -71,7 +71,7 @@ def _load(client: Client, argv: Argv) -> Reply:
     def change(old: list[Library]) -> Sequence[Library]:
         if len(argv) == 3 and any(each.name == library.name for each in old):
             raise BadRequestError(f"Library '{printable(library.name)}' already exists")
-        return libraries.joined(old, [library])
+        return function_libraries.joined(old, [library])
 
     _change(client, change)
     return library.name
@@ -96,7 +96,7 @@ def _flush(client: Client, argv: Argv) -> Reply:
 
 
 def _dump(client: Client, argv: Argv) -> Reply:
-    return libraries.dump(_libraries(client))
+    return function_libraries.dump(_libraries(client))
 
 
 def _restore(client: Client, argv: Argv) -> Reply:
@@ -107,7 +107,7 @@ def _restore(client: Client, argv: Argv) -> Reply:
         raise BadRequestError(
             "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."
         )
-    codes = libraries.codes_in(argv[2])
+    codes = function_libraries.codes_in(argv[2])
     new = _loaded(client, codes) if codes else []
 
     def change(old: list[Library]) -> Sequence[Library]:
@@ -115,7 +115,7 @@ def _restore(client: Client, argv: Argv) -> Reply:
         for library in new:
             if policy == b"APPEND" and library.name in names:
                 raise BadRequestError(f"Library {printable(library.name)} already exists")
-        return libraries.joined([] if policy == b"FLUSH" else old, new)
+        return function_libraries.joined([] if policy == b"FLUSH" else old, new)
 
     _change(client, change)
     return OK

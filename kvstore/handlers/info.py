@@ -51,8 +51,8 @@ from kvstore.protocol.replies import Argv, Double, Reply, Verbatim
 from kvstore.service.client import Client
 from kvstore.service.service import REDIS_VERSION, Service
 from kvstore.service.stats import quantile_us
-from kvstore.state.libraries import decode_libraries
-from kvstore.state.memory import physical_bytes
+from kvstore.state.function_libraries import decode_libraries
+from kvstore.state.memory_budget import physical_bytes
 from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM
 from raft.core.membership import Member

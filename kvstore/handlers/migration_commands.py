@@ -1,6 +1,6 @@
 """HANDOVER: how ``cluster_manager.py --action move`` brings all keys to another store.
 
-Each step is a text of the cluster, so it holds at all nodes, whoever leads. See ``kvstore/state/handover.py``.
+Each step is a text of the cluster, so it holds at all nodes, whoever leads. See ``kvstore/state/migration.py``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.shards import parse_shards
-from kvstore.state.handover import HANDOVER, Handover
+from kvstore.state.migration import HANDOVER, Handover
 from kvstore.version import HANDOVER_LEVEL
 
 SCANNED_KEYS: Final = 1000

@@ -15,7 +15,7 @@ from kvstore.errors import BadRequestError
 from kvstore.feeds.pubsub import Kind
 from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import Question

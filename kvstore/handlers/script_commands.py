@@ -20,7 +20,7 @@ from kvstore.scripts.script_request import Job, Outcome
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import Question
 from kvstore.service.service import Service
-from kvstore.state.payload import PLAIN
+from kvstore.state.entry_payload import PLAIN
 from kvstore.state.state_machine import results_of
 from kvstore.state.store import SCRIPT, SCRIPTS_FLUSHED, KeyValueStore
 from kvstore.version import KILL_LEVEL, LOADED_SCRIPTS_LEVEL

@@ -29,8 +29,8 @@ from kvstore.handlers.discovery_commands import (
 from kvstore.handlers.info import info, memory_stats
 from kvstore.handlers.subcommands import Subcommand, Subcommands
 from kvstore.protocol.arguments import canonical_int, parse_int, printable, syntax_error
-from kvstore.protocol.command import Command
-from kvstore.protocol.patterns import glob_match
+from kvstore.protocol.command_spec import Command
+from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
 from kvstore.service.client import Client
 from kvstore.service.rdb_saves import FILE_NAME

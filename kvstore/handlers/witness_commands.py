@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.access.access import ASKED_IN_VAIN, ASKER
+from kvstore.access.access_control import ASKED_IN_VAIN, ASKER
 from kvstore.access.users import with_rules
 from kvstore.errors import (
     NO_DATA_AT_WITNESS,
@@ -19,7 +19,7 @@ from kvstore.errors import (
 )
 from kvstore.handlers.admin_commands import raft_trouble
 from kvstore.handlers.advertised_master import told_status
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Argv
 from kvstore.service.client import Client
 

@@ -15,9 +15,9 @@ from typing import BinaryIO, Final
 from kvstore.manager.client_port import ANSWER_BYTES_MAX, connect, parse_answer
 from kvstore.manager.reports import ManagerError, Report, counted
 from kvstore.settings.address import Address
-from kvstore.state.rescue import apply_log
+from kvstore.state.log_replay import apply_log
 from kvstore.state.snapshots import verify_stream
-from kvstore.state.state_rows import StateDbError
+from kvstore.state.state_schema import StateDbError
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import create, sync, sync_directory
 

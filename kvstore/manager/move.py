@@ -5,7 +5,7 @@ done twice, and the command may end at any moment and begin again.
 Rule 2: a key counts as moved if both stores were seen to have the same. If it changes after that, the
 target has to take it once more. To compare it again would take too long while writes stop.
 Rule 3: writes stop for a second at most, and that ends by itself. The log says whether the keys have
-moved (``kvstore/state/handover.py``). It does so only if no write has come since the stop.
+moved (``kvstore/state/migration.py``). It does so only if no write has come since the stop.
 Rule 4: nothing that fails after that lets keys be written to the target again. Programs write there by then.
 """
 

@@ -15,7 +15,7 @@ from kvstore.manager.client_port import ask
 from kvstore.manager.reports import ManagerError
 from kvstore.manager.status import ClusterStatus, look_at_all, survey
 from kvstore.settings.address import Address
-from kvstore.state.past import Past
+from kvstore.state.point_in_time import Past
 
 TIMEOUT_S: Final = 10.0  # an election takes 8 s at most with the default timers
 CATCH_UP_S: Final = 3.0  # for the local node to receive an entry that is committed

@@ -1,6 +1,6 @@
 """``--action restore --at``: the data as it was at any moment of the past.
 
-``kvstore/state/past.py`` finds and makes the state of that moment. It becomes a backup, from which a
+``kvstore/state/point_in_time.py`` finds and makes the state of that moment. It becomes a backup, from which a
 new cluster is founded, or single keys of it are put back into a cluster that runs.
 """
 
@@ -29,11 +29,12 @@ from kvstore.manager.past_queries import confirm, nodes_covering
 from kvstore.manager.redis_import import batches
 from kvstore.manager.reports import ManagerError, Report, counted, silent
 from kvstore.manager.table import duration
-from kvstore.protocol.patterns import compile_glob
+from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
-from kvstore.state.past import (
+from kvstore.state.log_replay import write_changed
+from kvstore.state.point_in_time import (
     Base,
     GapError,
     Past,
@@ -43,8 +44,7 @@ from kvstore.state.past import (
     hand_made,
     last_backups,
 )
-from kvstore.state.rescue import write_changed
-from kvstore.state.state_rows import StateDbError
+from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import sync_directory

@@ -28,7 +28,7 @@ from kvstore.data.value_export import read_content
 from kvstore.errors import KVError
 from kvstore.manager import backups, redis_import
 from kvstore.manager.reports import ManagerError, Report, counted
-from kvstore.protocol.values import read_json
+from kvstore.protocol.json_values import read_json
 from kvstore.settings.address import Address
 from kvstore.state.snapshots import load_copy
 from raft.storage.disk import create, sync, sync_directory

@@ -7,7 +7,7 @@ The name has the cluster's id, so that several clusters can share a folder.
 Rule: a clock that was once wrong stops no backups, and removes none that is newer. So a date that is yet to
 come counts for nothing, and which backup is the oldest is read in the backups: the log only grows.
 
-Between them every node keeps its log for a restore to any moment (``kvstore/node/kept_log.py``). So no
+Between them every node keeps its log for a restore to any moment (``kvstore/node/log_retention.py``). So no
 part is missing when another node makes the backups.
 
 Thread ``backups``.
@@ -23,11 +23,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from kvstore.node.kept_log import remove_old
+from kvstore.node.log_retention import remove_old
 from kvstore.service.service import Service
-from kvstore.state.past import Base
+from kvstore.state.point_in_time import Base
 from kvstore.state.snapshots import read_header, verify_stream
-from kvstore.state.state_rows import StateDbError
+from kvstore.state.state_schema import StateDbError
 from raft.status import NodeStatus
 from raft.storage.disk import sync_directory, write_new
 from raft.storage.log_archive import first_without_gap

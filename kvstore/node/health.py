@@ -29,9 +29,9 @@ from kvstore import manual
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.admin_commands import NodeRole
+from kvstore.node.cluster_secret import ProofRule, SecretFile
 from kvstore.node.joining import Caller, as_newcomer
-from kvstore.node.kept_log import KeptLog
-from kvstore.node.secret import ProofRule, SecretFile
+from kvstore.node.log_retention import KeptLog
 from kvstore.service.alarms import ANOTHER_CLUSTER
 from kvstore.service.service import Service
 from kvstore.settings.address import Address

@@ -21,7 +21,7 @@ from typing import Final
 from kvstore.node.task_limit import TaskLimit, reserve
 from kvstore.settings.config import LOG_BYTES_MIN, MEMORY_DIR, Settings
 from kvstore.settings.open_files import clients_allowed, files_max
-from kvstore.state.memory import memory_of_host, memory_warnings
+from kvstore.state.memory_budget import memory_of_host, memory_warnings
 from raft.storage.disk import bytes_total
 from raft.util.json_input import parse_json
 

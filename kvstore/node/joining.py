@@ -31,8 +31,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from kvstore.commands.lines import encode_line
-from kvstore.commands.requests import RequestParser
+from kvstore.commands.request_parser import RequestParser
+from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.node import unused_data
@@ -41,9 +41,9 @@ from kvstore.protocol.parser import Item
 from kvstore.protocol.resp import encode_reply
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
+from kvstore.state.internal_entries import first_payloads
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import restore_backup
-from kvstore.state.upkeep import first_payloads
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, new_id
 from raft.driver.bootstrap import begin_log_after, found_cluster

@@ -13,7 +13,7 @@ import codecs
 import json
 from typing import Final
 
-from kvstore.protocol.plain_runs import BULK_HEADER
+from kvstore.protocol.fast_path import BULK_HEADER
 from kvstore.protocol.resp import decode_error
 
 _JSON: Final = json.JSONEncoder()

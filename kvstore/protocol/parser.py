@@ -4,7 +4,7 @@ A *parser* is fed whatever a socket gave, and hands out what is complete. The re
 however the network cut the bytes into pieces. It holds at most one request (or reply) and the last
 piece fed.
 
-No I/O. Read on in ``kvstore/commands/requests.py``, ``kvstore/protocol/resp.py`` and ``kvstore/commands/lines.py``.
+No I/O. Read on in ``kvstore/commands/request_parser.py``, ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py``.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Requests follow Redis 7.0's ``readQueryFromClient``, inline requests and the texts of its errors
 included. Replies are written in RESP2 or RESP3, as the client chose by HELLO, and read in either.
 
-No I/O. Servers use it through ``kvstore/commands/requests.py``, the client library by itself.
+No I/O. Servers use it through ``kvstore/commands/request_parser.py``, the client library by itself.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from kvstore.errors import (
     WrongPasswordError,
 )
 from kvstore.protocol.arguments import canonical_int
+from kvstore.protocol.fast_path import BULK_HEADER, plain_run
 from kvstore.protocol.parser import (
     LINE_BYTES_MAX,
     Item,
@@ -43,7 +44,6 @@ from kvstore.protocol.parser import (
     skip_blanks,
     unescape,
 )
-from kvstore.protocol.plain_runs import BULK_HEADER, plain_run
 from kvstore.protocol.replies import (
     OK,
     Double,

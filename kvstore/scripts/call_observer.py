@@ -20,13 +20,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
+from kvstore.commands.key_stats import used_keys
 from kvstore.commands.registry import full_name_of, lookup
-from kvstore.commands.used_keys import used_keys
 from kvstore.errors import KVError
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import error_text
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 
 KEYS_BYTES_MAX: Final = 1024 * 1024  # of a turn, with what each one takes beside its name
 WORDS_BYTES_MAX: Final = 1024 * 1024  # the same: the calls for MONITOR
@@ -194,7 +194,7 @@ def _count(word: bytes) -> int:
 
 
 def encode_shown(calls: Iterable[Call]) -> bytes:
-    """Calls as the log holds them, in the answer to a job: see ``kvstore/state/jobs.py``."""
+    """Calls as the log holds them, in the answer to a job: see ``kvstore/state/forwarded_scripts.py``."""
     return encode_words(0, [[b"%d" % database, *argv] for database, argv in calls])
 
 

@@ -51,8 +51,8 @@ from kvstore.scripts.script_request import PATIENCE_S, Job
 from kvstore.scripts.speculative import Attempt
 from kvstore.scripts.worker_process import SCRIPT_S_MAX, JobFailedError, ScriptProcess
 from kvstore.scripts.write_gate import Gate
-from kvstore.state.jobs import answer_request
-from kvstore.state.payload import PLAIN, Write, encode_batch
+from kvstore.state.entry_payload import PLAIN, Write, encode_batch
+from kvstore.state.forwarded_scripts import answer_request
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.transactions import COMMANDS_BYTES_MAX, Basis, encode_exec, exec_bytes
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError

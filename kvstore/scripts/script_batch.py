@@ -15,12 +15,12 @@ from kvstore.access.users import NOBODY, User
 from kvstore.commands import registry
 from kvstore.commands.dispatch import check
 from kvstore.errors import BadRequestError
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.scripts.call_observer import Calls, read_calls
 from kvstore.scripts.script_cache import sha_of
 from kvstore.scripts.script_request import Job
-from kvstore.state.payload import Envelope, Write, enclosed, in_words
+from kvstore.state.entry_payload import Envelope, Write, enclosed, in_words
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import Basis
 

@@ -9,7 +9,7 @@ from typing import Final
 from kvstore.access.users import NOBODY, User
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.payload import Write
+from kvstore.state.entry_payload import Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
 

@@ -1,7 +1,7 @@
 """What server and script process say to each other.
 
 They take turns: the server sends a message and awaits the answer. Each message is a list of
-commands, in the format of the log (``kvstore/state/payload.py``), which checks all lengths and runs no
+commands, in the format of the log (``kvstore/state/entry_payload.py``), which checks all lengths and runs no
 code. The server sends
 
     TURN revision clock-offset level shortage forget-scripts rows-before scripts rows time digit keys words
@@ -41,7 +41,7 @@ These are the rows. Without what stands in brackets there is none:
     database key version deadline value ""                    another value than a string
     DIRECTORY pointer keys counts boundary*                   where the blocks of a collection are
     BLOCK key [block]
-    LIBRARIES text                                            see kvstore/state/libraries.py
+    LIBRARIES text                                            see kvstore/state/function_libraries.py
     DATABASES count database*                                 how many there may be, and which have keys
 
 TORN is also the answer to any question about rows if the state has changed since the turn began. Then the
@@ -58,7 +58,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 
 _LENGTH: Final = struct.Struct(">Q")
 _RECEIVE_BYTES: Final = 256 * 1024

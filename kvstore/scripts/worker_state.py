@@ -55,7 +55,7 @@ class CopiedState:
         """``level`` is what the members have agreed on."""
         self.databases = _CopiedDatabases(self._new_database)
         self.read_ahead = ReadAhead()
-        self.libraries = b""  # of functions: see ``kvstore/state/libraries.py``
+        self.libraries = b""  # of functions: see ``kvstore/state/function_libraries.py``
         self._moment = moment
         self._ask = ask
         self._level = level

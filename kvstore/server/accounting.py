@@ -17,11 +17,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from kvstore.commands import registry
-from kvstore.commands.used_keys import note_run
+from kvstore.commands.key_stats import note_run
 from kvstore.data.engine.key_access import KeyUses
 from kvstore.errors import BadRequestError, KVError
+from kvstore.protocol.fast_path import PLAIN
 from kvstore.protocol.parser import Item
-from kvstore.protocol.plain_runs import PLAIN
 from kvstore.protocol.replies import Argv, EncodedReply, Reply, SimpleString
 from kvstore.server.admission import has_wrong_arguments
 from kvstore.server.reply_encoding import as_told

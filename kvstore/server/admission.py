@@ -16,12 +16,12 @@ from kvstore.errors import BadRequestError, KVError, NotYetKnownError
 from kvstore.handlers import witness_commands
 from kvstore.handlers.script_commands import NOT_IN_LINES
 from kvstore.protocol.arguments import SubcommandError
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import Argv
 from kvstore.service.client import Client
 from kvstore.service.service import Service
-from kvstore.state.libraries import find_function, split_shebang
+from kvstore.state.function_libraries import find_function, split_shebang
 from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM, USERS_LEVEL
 

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from kvstore.commands.dispatch import plain_way
 from kvstore.errors import KVError, NoPrimaryError, from_raft
+from kvstore.protocol.fast_path import PLAIN, PlainSets
 from kvstore.protocol.parser import Item
-from kvstore.protocol.plain_runs import PLAIN, PlainSets
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_request import Outcome
 from kvstore.server import accounting, operations

@@ -42,13 +42,13 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from kvstore.commands.requests import RequestParser
+from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import AccessError
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.output_buffers import TwoWaySocket, grouped
 from kvstore.protocol import resp
+from kvstore.protocol.fast_path import PLAIN
 from kvstore.protocol.parser import Item
-from kvstore.protocol.plain_runs import PLAIN
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Argv, Encoded, joined, reply_size_bytes
 from kvstore.server import accounting, operations
 from kvstore.server.accounting import arrived

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.commands import lines
+from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
 from kvstore.handlers.discovery_commands import SwitchNews
 from kvstore.protocol import resp
@@ -42,7 +42,7 @@ def _refuse_plain(sock: socket.socket, peer_port: int) -> None:
     error = AccessError("this port speaks TLS: use rediss://, or redis-cli --tls")
     error.peer_port = peer_port
     is_redis = sock.recv(1, socket.MSG_PEEK) == b"*"
-    sock.sendall(resp.encode_reply(error) if is_redis else lines.encode_reply([], error, 0))
+    sock.sendall(resp.encode_reply(error) if is_redis else text_protocol.encode_reply([], error, 0))
     close_gently(sock)
 
 

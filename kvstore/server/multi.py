@@ -12,7 +12,7 @@ from kvstore.access.users import User
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
 from kvstore.protocol.arguments import NoDatabaseError
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, SimpleString
 from kvstore.protocol.resp import error_text
@@ -21,7 +21,7 @@ from kvstore.server.request import Request, Transaction
 from kvstore.server.retry import ReplicatedState
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_id
-from kvstore.state.payload import IN_DATABASE
+from kvstore.state.entry_payload import IN_DATABASE
 from kvstore.state.transactions import (
     WATCHED_BYTES_MAX,
     CommandQueue,

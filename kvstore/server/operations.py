@@ -18,13 +18,13 @@ from typing import Final
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
-from kvstore.protocol.plain_runs import PlainGets, PlainSets
+from kvstore.protocol.fast_path import PlainGets, PlainSets
 from kvstore.protocol.replies import OK, Argv
 from kvstore.scripts.script_request import Job, OnDone, Outcome, StepFailedError
 from kvstore.server.admission import admit
 from kvstore.server.request import Request
 from kvstore.service.service import Service
-from kvstore.state.payload import Write
+from kvstore.state.entry_payload import Write
 from kvstore.state.state_machine import results_of, were_stopped
 from kvstore.state.store import KeyValueStore, Result
 from raft.core.errors import RaftError

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from kvstore.commands import registry
 from kvstore.errors import KVError, TooLargeError
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.parser import Item
 from kvstore.protocol.replies import Argv
 from kvstore.server.admission import admit, allowed

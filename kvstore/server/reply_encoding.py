@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvstore.commands import lines, registry
+from kvstore.commands import registry, text_protocol
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.protocol import resp
 from kvstore.protocol.replies import (
@@ -18,7 +18,7 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.service.client import Client
-from kvstore.state.handover import StoppedError
+from kvstore.state.migration import StoppedError
 from kvstore.state.store import Result
 
 # Replies that are never large. Most are of these types, so they are asked first.
@@ -51,7 +51,7 @@ def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes
     if isinstance(reply, KVError):
         reply = as_told(client, reply)
     if client.language == "lines":
-        return lines.encode_reply(argv, reply, revision)
+        return text_protocol.encode_reply(argv, reply, revision)
     slot = _slot(argv) if isinstance(reply, NotPrimaryError) else 0
     return resp.encode_reply(reply, client.protocol, slot)
 

@@ -14,11 +14,11 @@ from typing import Final, Literal, Protocol
 from kvstore.commands import registry
 from kvstore.errors import KVError, MovedAwayError
 from kvstore.feeds.blocking.pop_acks import Delivery
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import OK, Argv, Later, Reply, SimpleString
 from kvstore.service.client import Client
-from kvstore.state.handover import StoppedError
-from kvstore.state.payload import PLAIN, Write
+from kvstore.state.entry_payload import PLAIN, Write
+from kvstore.state.migration import StoppedError
 from kvstore.state.store import Result
 from kvstore.state.transactions import Queued, Watched, encode_exec
 

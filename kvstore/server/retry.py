@@ -32,8 +32,8 @@ from kvstore.server import accounting, admission, operations
 from kvstore.server.operations import Unread
 from kvstore.server.request import Request, Transaction
 from kvstore.service.client import Client
+from kvstore.state.internal_entries import clock_due
 from kvstore.state.store import Result
-from kvstore.state.upkeep import clock_due
 from kvstore.version import USERS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, OutdatedError, RaftError
 from raft.requests.pending import Pending

@@ -19,7 +19,7 @@ from itertools import chain
 from typing import Final
 
 from kvstore.data.engine.key_access import KeyUses
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from kvstore.version import KEY_USES_LEVEL
 from raft.core.membership import MemberId

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Iterable
 
 from kvstore.access.users import User
-from kvstore.commands.requests import Language
+from kvstore.commands.request_parser import Language
 from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.feeds.change_feed import Watcher
@@ -53,7 +53,7 @@ class Client:
         self.service = service
         self.id = service.client_ids.next()
         self.link = Link(sock, address, service.node.loop)
-        # The user that it is; None: it has yet to prove one. See ``kvstore/access/access.py``.
+        # The user that it is; None: it has yet to prove one. See ``kvstore/access/access_control.py``.
         self.user: User | None = None
         self.began_s = time.monotonic()
         self.language: Language | None = None  # None: it has not said anything yet

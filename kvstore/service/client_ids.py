@@ -1,7 +1,7 @@
 """The ids of clients. No two clients of the cluster have the same one, and later ones are larger.
 
 An id is a moment in cluster time, of which there are TICKS_PER_MS in a millisecond, and the node's place
-(``kvstore/state/client_places.py``). So no node has to ask another one. JavaScript holds ids exactly
+(``kvstore/state/node_numbers.py``). So no node has to ask another one. JavaScript holds ids exactly
 until the year 2109.
 
 A node has no place yet when it has just joined, or while a member runs a version older than 0.6.0. Then
@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.state.client_places import PLACES
+from kvstore.state.node_numbers import PLACES
 from raft.apply.cluster_clock import ClusterClock
 
 TICKS_PER_MS: Final = 8

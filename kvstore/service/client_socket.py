@@ -6,7 +6,7 @@ import socket
 from collections.abc import Callable
 from functools import cached_property
 
-from kvstore.access.access import is_loopback
+from kvstore.access.access_control import is_loopback
 from kvstore.settings.address import Address
 from kvstore.sockets import has_arrived, lasts
 from raft.transport.event_loop import Loop

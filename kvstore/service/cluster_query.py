@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 from kvstore.version import ALL_NODES_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode

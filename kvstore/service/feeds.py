@@ -15,10 +15,10 @@ from kvstore.feeds.monitor import Monitors
 from kvstore.feeds.pubsub import Kind, PubSub
 from kvstore.feeds.tracking.redirects import Target
 from kvstore.feeds.tracking.tracker import Tracking
-from kvstore.protocol.notify import messages
+from kvstore.protocol.keyspace_events import messages
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import CHANNEL_BYTES_MAX
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from raft.node import RaftNode
 

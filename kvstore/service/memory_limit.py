@@ -10,9 +10,9 @@ from random import Random
 from typing import Final
 
 from kvstore.settings.config import MemoryPolicy
+from kvstore.state.entry_payload import Write
 from kvstore.state.eviction import Evictor, has_candidates
-from kvstore.state.memory import data_bytes_max
-from kvstore.state.payload import Write
+from kvstore.state.memory_budget import data_bytes_max
 from kvstore.state.state_machine import StoreMachine
 from raft.node import RaftNode
 

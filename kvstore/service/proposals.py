@@ -11,11 +11,11 @@ from typing import Final
 
 from kvstore.errors import KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
-from kvstore.protocol.plain_runs import PlainSets
+from kvstore.protocol.fast_path import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client_pause import Pause
 from kvstore.service.memory_limit import MemoryLimit
-from kvstore.state.payload import (
+from kvstore.state.entry_payload import (
     IN_DATABASE,
     PLAIN,
     Write,
@@ -24,9 +24,9 @@ from kvstore.state.payload import (
     encode_sets,
     grouped_sets,
 )
+from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
 from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.state.store import DATABASES_AGREED
-from kvstore.state.upkeep import PURGE_KEYS_MAX, due_payloads
 from kvstore.version import DATABASES_LEVEL
 from raft.core.errors import RaftError
 from raft.core.membership import MemberId

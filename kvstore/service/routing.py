@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.shards import Shard
-from kvstore.state.handover import HANDOVER, Handover
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.internal_entries import ANNOUNCED_MASTER
+from kvstore.state.migration import HANDOVER, Handover
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.upkeep import ANNOUNCED_MASTER
 from kvstore.version import WITNESS_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode

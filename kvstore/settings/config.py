@@ -98,7 +98,7 @@ class Settings:
     election_timeout_min_s: float
     election_timeout_max_s: float
     password_file: Path | None
-    cluster_secret_file: Path | None  # None: see kvstore/node/secret.py
+    cluster_secret_file: Path | None  # None: see kvstore/node/cluster_secret.py
     tls_cert: Path | None  # these three are given together, or none
     tls_key: Path | None
     tls_ca: Path | None
@@ -115,7 +115,7 @@ class Settings:
     backup_keep: int
     backup_to: Path
     backup_log_s: float | None  # 0: it is not kept; None: as long as the backups, if there is room
-    notify_keyspace_events: str  # see kvstore/protocol/notify.py; "" for none
+    notify_keyspace_events: str  # see kvstore/protocol/keyspace_events.py; "" for none
     log_level: LogLevel
     log_format: LogFormat
     config: Path | None

@@ -26,7 +26,7 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, NoReturn
 
 from kvstore.manual import MANUAL, HelpFormatter
-from kvstore.protocol.notify import parse_classes
+from kvstore.protocol.keyspace_events import parse_classes
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import (
     EVERY_INTERFACE,

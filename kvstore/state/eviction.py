@@ -23,7 +23,7 @@ from typing import Final
 from kvstore.data.engine.key_access import KeyUses
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.settings.config import MemoryPolicy
-from kvstore.state.payload import IN_DATABASE, Write
+from kvstore.state.entry_payload import IN_DATABASE, Write
 
 SAMPLES: Final = 5  # as Redis' maxmemory-samples
 

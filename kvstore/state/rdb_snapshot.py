@@ -42,8 +42,8 @@ from kvstore.data.rdb.serialization import (
     write_value_for_valkey,
 )
 from kvstore.data.value_export import read_content
-from kvstore.state import state_rows
-from kvstore.state.libraries import decode_libraries, rdb_records
+from kvstore.state import state_schema
+from kvstore.state.function_libraries import decode_libraries, rdb_records
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.store import LIBRARIES
 
@@ -88,13 +88,13 @@ def start(
 def write_file(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0) -> None:
     """Write the keys of a database that no node uses. Raises StateDbError or OSError."""
     with (
-        state_rows.sqlite_errors_told(state, state_rows.TAKE_ANOTHER),
-        closing(state_rows.connect(state, "mode=ro&immutable=1")) as connection,
+        state_schema.sqlite_errors_told(state, state_schema.TAKE_ANOTHER),
+        closing(state_schema.connect(state, "mode=ro&immutable=1")) as connection,
     ):
-        state_rows.check_format(connection, state, state_rows.TAKE_ANOTHER)
+        state_schema.check_format(connection, state, state_schema.TAKE_ANOTHER)
         saved = _Saved(connection, state, dialect)
         file.write(_PLAIN_HEADER)
-        databases = state_rows.key_rows(connection)
+        databases = state_schema.key_rows(connection)
         for name, _, _, text in databases.get(SYSTEM_ROWS, ()):  # the cluster's own texts
             if name == LIBRARIES:
                 assert isinstance(text, bytes)
@@ -116,8 +116,8 @@ class _Saved:
     def __init__(self, connection: sqlite3.Connection, path: Path, dialect: Dialect) -> None:
         self.has_field_expiry = False  # in one of the records so far
         self._dialect = dialect
-        header = state_rows.read_header(connection, path, state_rows.TAKE_ANOTHER)
-        connection.text_factory = state_rows.VALUES_AS_TEXT
+        header = state_schema.read_header(connection, path, state_schema.TAKE_ANOTHER)
+        connection.text_factory = state_schema.VALUES_AS_TEXT
         self._connection = connection
         self._moment = Moment()
         self._moment.now_ms = header.last_stamp_ms
@@ -154,7 +154,7 @@ class _Saved:
             self._keys.blocks.load(
                 row
                 for pointer in pointers
-                for row in state_rows.rows_between(
+                for row in state_schema.rows_between(
                     self._connection, BLOCK_ROWS, *keys_behind(pointer)
                 )
             )
@@ -193,7 +193,7 @@ def main() -> None:
         with partial.open("wb", _BUFFER_BYTES) as file:
             write_file(state, file, dialect)
         partial.replace(path)
-    except (OSError, state_rows.StateDbError) as error:
+    except (OSError, state_schema.StateDbError) as error:
         sys.exit(f"the state was not written for replicas: {error}")
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)  # while Python ends, the signal would kill it

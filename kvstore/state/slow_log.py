@@ -16,7 +16,7 @@ from typing import Final
 
 from kvstore.commands.registry import acting
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import Write
+from kvstore.state.entry_payload import Write
 
 SLOW_WORDS_MAX: Final = 32  # of a command in the slow log; the last one then tells of the others
 SLOW_WORD_BYTES_MAX: Final = 128

@@ -17,8 +17,8 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.state import state_rows
-from kvstore.state.state_rows import StateDbError, StateHeader, UnknownStateVersionError
+from kvstore.state import state_schema
+from kvstore.state.state_schema import StateDbError, StateHeader, UnknownStateVersionError
 from kvstore.state.store import KeyValueStore
 
 _COPY_BYTES: Final = 1 << 20
@@ -50,34 +50,34 @@ def _check_seal(fd: int, path: Path) -> int:
     """The size of the database in a snapshot. Raises StateDbError if the seal is wrong."""
     size_bytes = os.fstat(fd).st_size - _SEAL.size
     if size_bytes < 0:
-        raise StateDbError(path, _NO_STATE, state_rows.TAKE_ANOTHER)
+        raise StateDbError(path, _NO_STATE, state_schema.TAKE_ANOTHER)
     magic, version, sealed_bytes, digest = _SEAL.unpack(os.pread(fd, _SEAL.size, size_bytes))
     if magic != _SEAL_MAGIC:
-        raise StateDbError(path, _NO_STATE, state_rows.TAKE_ANOTHER)
-    if version not in state_rows.FORMATS:
+        raise StateDbError(path, _NO_STATE, state_schema.TAKE_ANOTHER)
+    if version not in state_schema.FORMATS:
         raise UnknownStateVersionError(path, version)
     if sealed_bytes != size_bytes or digest != _digest(fd, size_bytes):
-        raise StateDbError(path, "its checksum is wrong", state_rows.TAKE_ANOTHER)
+        raise StateDbError(path, "its checksum is wrong", state_schema.TAKE_ANOTHER)
     return size_bytes
 
 
 def load_copy(path: Path) -> tuple[StateHeader, KeyValueStore]:
     """The state in a database that no node uses yet. The file stays as it is."""
     with (
-        state_rows.sqlite_errors_told(path, state_rows.TAKE_ANOTHER),
-        closing(state_rows.connect(path, "mode=ro&immutable=1")) as connection,
+        state_schema.sqlite_errors_told(path, state_schema.TAKE_ANOTHER),
+        closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
     ):
-        return state_rows.load(connection, path, state_rows.TAKE_ANOTHER)
+        return state_schema.load(connection, path, state_schema.TAKE_ANOTHER)
 
 
 def read_header(path: Path) -> StateHeader:
     """The header of a database that no node uses yet, without a look at the rest."""
     with (
-        state_rows.sqlite_errors_told(path, state_rows.TAKE_ANOTHER),
-        closing(state_rows.connect(path, "mode=ro&immutable=1")) as connection,
+        state_schema.sqlite_errors_told(path, state_schema.TAKE_ANOTHER),
+        closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
     ):
-        state_rows.check_format(connection, path, state_rows.TAKE_ANOTHER)
-        return state_rows.read_header(connection, path, state_rows.TAKE_ANOTHER)
+        state_schema.check_format(connection, path, state_schema.TAKE_ANOTHER)
+        return state_schema.read_header(connection, path, state_schema.TAKE_ANOTHER)
 
 
 def find_header(path: Path) -> StateHeader | None:
@@ -88,11 +88,11 @@ def find_header(path: Path) -> StateHeader | None:
     if not path.is_file():  # a pipe could keep its reader waiting for ever
         return None
     with path.open("rb") as file:
-        if not state_rows.is_database(file.read(state_rows.BEGINNING_BYTES)):
+        if not state_schema.is_database(file.read(state_schema.BEGINNING_BYTES)):
             return None
         file.seek(-_SEAL.size, os.SEEK_END)
         if not file.read().startswith(_SEAL_MAGIC):
-            raise StateDbError(path, _NO_STATE, state_rows.TAKE_ANOTHER)
+            raise StateDbError(path, _NO_STATE, state_schema.TAKE_ANOTHER)
     return read_header(path)
 
 
@@ -118,7 +118,7 @@ class SnapshotReader:
         self._fd = fd
         database_bytes = os.fstat(fd).st_size
         digest = _digest(fd, database_bytes)
-        seal = _SEAL.pack(_SEAL_MAGIC, state_rows.format_of(header), database_bytes, digest)
+        seal = _SEAL.pack(_SEAL_MAGIC, state_schema.format_of(header), database_bytes, digest)
         os.pwrite(fd, seal, database_bytes)
         self.size_bytes = database_bytes + len(seal)
 

@@ -34,10 +34,10 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.data.engine.dirty_rows import Slice
-from kvstore.state import snapshots, state_rows
-from kvstore.state.memory import CACHE_BYTES_MAX, return_freed_memory
+from kvstore.state import snapshots, state_schema
+from kvstore.state.memory_budget import CACHE_BYTES_MAX, return_freed_memory
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
-from kvstore.state.state_rows import StateDbError, StateHeader
+from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.storage.disk import OpenDirectory, file_bytes_max, is_gone, sync
 
@@ -79,7 +79,7 @@ class StateDb:
         self._connection: sqlite3.Connection
         # False: no file could be opened when the state was replaced, so the next use tries again.
         self._is_open = False
-        with state_rows.sqlite_errors_told(self._path):
+        with state_schema.sqlite_errors_told(self._path):
             self._open()
 
     # ---- Any thread; one works, the others wait ----
@@ -92,7 +92,7 @@ class StateDb:
         with self._locked() as connection:
             # A process that was killed after a commit has left it in the -wal, perhaps not synced.
             self._checkpoint()
-            return state_rows.load(connection, self._path)
+            return state_schema.load(connection, self._path)
 
     def bytes_free(self) -> int:
         """How much the state's file may still grow by the system's limit (``ulimit -f``)."""
@@ -113,8 +113,8 @@ class StateDb:
     def saved_index(self) -> int:
         """The log index of the saved state. Raises StateDbError or OSError."""
         with self._locked() as connection:
-            return state_rows.read_header(
-                connection, self._path, state_rows.WHAT_TO_DO
+            return state_schema.read_header(
+                connection, self._path, state_schema.WHAT_TO_DO
             ).applied_index
 
     def save(
@@ -128,8 +128,8 @@ class StateDb:
         there, or the new one is but may not be synced. Either way it can be tried again.
         """
         with self._locked() as connection:
-            saved = state_rows.read_header(
-                connection, self._path, state_rows.WHAT_TO_DO
+            saved = state_schema.read_header(
+                connection, self._path, state_schema.WHAT_TO_DO
             ).applied_index
             assert header.applied_index >= saved, (header.applied_index, saved)
             self._limit_cache(connection)
@@ -137,14 +137,14 @@ class StateDb:
             snapshots.failpoint("save-begun")
             connection.execute("BEGIN IMMEDIATE")
             try:
-                state_rows.raise_format(connection, state_rows.format_of(header))
-                for part in state_rows.gathered(slices):
-                    state_rows.write_slice(connection, part)
+                state_schema.raise_format(connection, state_schema.format_of(header))
+                for part in state_schema.gathered(slices):
+                    state_schema.write_slice(connection, part)
                     snapshots.failpoint("save-rows-written")
                 if in_place:
-                    state_rows.fold(connection, "main")
-                state_rows.write_parts(connection, parts)
-                state_rows.write_header(connection, header)
+                    state_schema.fold(connection, "main")
+                state_schema.write_parts(connection, parts)
+                state_schema.write_header(connection, header)
                 snapshots.failpoint("save-header-written")
                 connection.execute("COMMIT")
             except BaseException:
@@ -170,7 +170,7 @@ class StateDb:
         """
         path = self._directory / "outgoing.db"
         with self._locked() as connection:
-            header = state_rows.read_header(connection, self._path, state_rows.WHAT_TO_DO)
+            header = state_schema.read_header(connection, self._path, state_schema.WHAT_TO_DO)
             fd = self._open_copy(path)
             snapshots.failpoint("snapshot-copied")
         try:
@@ -222,7 +222,7 @@ class StateDb:
     def _open_copy(self, path: Path) -> int:
         """A copy of the state as an open file, which has no name any more."""
         try:
-            state_rows.write_copy(self._connection, path)
+            state_schema.write_copy(self._connection, path)
             return os.open(path, os.O_RDWR)
         finally:
             _remove(path)
@@ -235,7 +235,7 @@ class StateDb:
         """
         free_bytes = min(self.bytes_free(), shutil.disk_usage(self._directory).free)
         return (
-            not state_rows.has_changes(self._connection)
+            not state_schema.has_changes(self._connection)
             or free_bytes < _COPIES_ROOM * self.used_bytes
         )
 
@@ -253,7 +253,7 @@ class StateDb:
 
     @contextmanager
     def _locked(self) -> Iterator[sqlite3.Connection]:
-        with self._lock, state_rows.sqlite_errors_told(self._path):
+        with self._lock, state_schema.sqlite_errors_told(self._path):
             if not self._is_open:
                 self._open()
             yield self._connection
@@ -266,14 +266,14 @@ class StateDb:
         connection.execute(f"PRAGMA cache_size = -{self.cache_bytes >> 10}")
 
     def _open(self) -> None:
-        connection = state_rows.connect(self._path, "mode=rw")
+        connection = state_schema.connect(self._path, "mode=rw")
         self._opened = self._path.stat()
         try:
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # so no -shm file either
             connection.execute("PRAGMA cell_size_check = ON")
             self._limit_cache(connection)
             connection.execute("PRAGMA secure_delete = OFF")
-            state_rows.check_format(connection, self._path, state_rows.WHAT_TO_DO)
+            state_schema.check_format(connection, self._path, state_schema.WHAT_TO_DO)
             if connection.execute("PRAGMA journal_mode = WAL").fetchone() != (b"wal",):
                 raise OSError(errno.ENOTSUP, "sqlite can't use a -wal here", str(self._path))
             # NORMAL syncs the -wal before a checkpoint, and the database after it. Every save ends
@@ -284,7 +284,7 @@ class StateDb:
             )  # on macOS, as ``sync`` of ``raft/storage/disk.py``
             connection.execute("PRAGMA wal_autocheckpoint = 0")
             self._measure(connection)
-            self._folded_bytes = self.used_bytes - state_rows.changes_bytes(connection)
+            self._folded_bytes = self.used_bytes - state_schema.changes_bytes(connection)
         except BaseException:
             connection.close()
             raise
@@ -313,8 +313,8 @@ class StateDb:
             # sqlite would take it for the -wal of the new file.
             raise StateDbError(self._path, f"it is missing, though there is {wal.name}")
         path = self._directory / "new.db"
-        with closing(state_rows.connect(path, "mode=rwc")) as connection:
-            state_rows.initialise(connection)
+        with closing(state_schema.connect(path, "mode=rwc")) as connection:
+            state_schema.initialise(connection)
         with path.open("rb") as file:
             self._sync(file.fileno())
         snapshots.failpoint("create-synced")

@@ -22,16 +22,16 @@ from kvstore.data.engine.key_access import KeyUses
 from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.errors import from_raft
 from kvstore.protocol.replies import OK, Argv
-from kvstore.state.following import Follower, tell
-from kvstore.state.handover import HANDOVER, StoppedError
-from kvstore.state.jobs import JobAnswer
-from kvstore.state.payload import decode_payload, encode_payload, restamped
+from kvstore.state.apply_observers import Follower, tell
+from kvstore.state.entry_payload import decode_payload, encode_payload, restamped
+from kvstore.state.forwarded_scripts import JobAnswer
+from kvstore.state.internal_entries import purge_request
+from kvstore.state.migration import HANDOVER, StoppedError
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_file import StateDb
-from kvstore.state.state_rows import StateHeader
+from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import Flush, KeyValueStore, Result
-from kvstore.state.upkeep import purge_request
 from kvstore.version import PARTS_LEVEL
 from raft.core import state_machine
 from raft.core.chunks import Parts

@@ -24,8 +24,8 @@ from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
 from kvstore.commands.dispatch import ENTRIES, check, function_of, require_known
-from kvstore.commands.put_back import opposite, put_back
 from kvstore.commands.registry import keys_of, lookup
+from kvstore.commands.requeue import opposite, put_back
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.engine.command_declaration import Function
 from kvstore.data.engine.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_of
@@ -34,14 +34,11 @@ from kvstore.data.engine.execution_context import Deadline, Moment
 from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, HiddenKeyspace, Keyspace
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
-from kvstore.protocol.plain_runs import PlainSets
+from kvstore.protocol.fast_path import PlainSets
 from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, Later, Reply, reply_size_bytes
 from kvstore.shards import Shard
-from kvstore.state.exactly_once import ClientSessions
-from kvstore.state.following import Follower, tell
-from kvstore.state.handover import HANDOVER, Handover
-from kvstore.state.jobs import JobAnswer, decode_answer
-from kvstore.state.payload import (
+from kvstore.state.apply_observers import Follower, tell
+from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
     PLAIN,
     Envelope,
@@ -50,10 +47,13 @@ from kvstore.state.payload import (
     decode_payload,
     decode_sets,
 )
+from kvstore.state.forwarded_scripts import JobAnswer, decode_answer
+from kvstore.state.migration import HANDOVER, Handover
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, SavedStream, StreamMark
+from kvstore.state.sessions import ClientSessions
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import decode_exec
-from kvstore.state.undelivered import decode_undo, encode_undo
+from kvstore.state.unacked_pops import decode_undo, encode_undo
 from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_PLACES_LEVEL
 from raft.core.chunks import Parts
 from raft.core.errors import NewerProgramNeededError
@@ -75,7 +75,7 @@ _COLLECTIONS: Final = frozenset(
 
 # The rows that a flush hands out under one hold of the store lock: about 0.3 ms worth.
 FLUSH_ROWS_MAX: Final = 500
-# A session may take kvstore.state.exactly_once.ANSWERS_BYTES_MAX, though few do.
+# A session may take kvstore.state.sessions.ANSWERS_BYTES_MAX, though few do.
 FLUSH_SESSIONS_MAX: Final = 20
 
 _HASH_MASK: Final = 2**64 - 1
@@ -89,7 +89,7 @@ _PLACE_BITS: Final = 20
 USER: Final = b"user "
 # and this says that members have to prove that they know the secret (``raft/transport/peer_auth.py``).
 PROOFS_NEEDED: Final = b"proofs needed"
-# and this has all libraries of functions (``kvstore/state/libraries.py``),
+# and this has all libraries of functions (``kvstore/state/function_libraries.py``),
 LIBRARIES: Final = b"libraries"
 # and a script that a client has loaded follows this, by its SHA-1 (``kvstore/scripts/script_cache.py``),
 SCRIPT: Final = b"script "
@@ -99,13 +99,13 @@ SCRIPTS_FLUSHED: Final = b"scripts flushed"
 CHANGES_KEPT: Final = b"changes kept"
 # and this says how many databases there are, if they are more than DATABASES. They never get fewer.
 DATABASES_AGREED: Final = b"databases"
-# and this has a number for each member, for the ids of its clients (``kvstore/state/client_places.py``),
+# and this has a number for each member, for the ids of its clients (``kvstore/state/node_numbers.py``),
 CLIENT_PLACES: Final = b"client places"
 # and this has what CONFIG SET has set for all nodes (``kvstore/handlers/cluster_config.py``),
 SETTINGS: Final = b"settings"
 # and what the primary has to do for a client at another node follows this.
 JOB: Final = b"job "
-# What a client may not have got yet follows this (``kvstore/state/undelivered.py``).
+# What a client may not have got yet follows this (``kvstore/state/unacked_pops.py``).
 DELIVERY: Final = b"delivery "
 
 # What a command came to: the reply, and the revision of the state after it.
@@ -727,7 +727,7 @@ class KeyValueStore:
             self.stream = ReplicaStream(stream_id) if stream_id else None
             self.on_stream()
 
-    # ---- Jobs for the primary (``kvstore/state/jobs.py``) ----------------------------------------
+    # ---- Jobs for the primary (``kvstore/state/forwarded_scripts.py``) ----------------------------------------
 
     def take_job_news(self) -> Sequence[JobAnswer] | None:
         """The answers since the last call; None if there is nothing new about jobs."""
@@ -782,7 +782,7 @@ class KeyValueStore:
             self._exec(keys, written)
         return 1
 
-    # ---- Elements for clients that have waited (``kvstore/state/undelivered.py``) ------------------
+    # ---- Elements for clients that have waited (``kvstore/state/unacked_pops.py``) ------------------
 
     def _deliver(self, keys: Keyspace, argv: Argv) -> Reply:
         name, request = argv[1], argv[2:]

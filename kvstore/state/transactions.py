@@ -6,7 +6,7 @@ In the log a transaction is a single command, so it is done whole or not at all:
 
 The basis says of which state the commands were computed, or "" if any will do. The count is that of
 the watched keys, which must still have these versions (0: no such key). Each queued command follows
-the number of its words, with its envelope in words (``kvstore/state/payload.py``). It may be an EXEC
+the number of its words, with its envelope in words (``kvstore/state/entry_payload.py``). It may be an EXEC
 too: what several scripts wrote stands in one.
 
 Pure. ``kvstore/state/store.py`` carries an EXEC out, ``kvstore/server/multi.py`` proposes it.
@@ -19,9 +19,9 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol.arguments import parse_database
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import PLAIN, Envelope, Write, enclosed, in_words
+from kvstore.state.entry_payload import PLAIN, Envelope, Write, enclosed, in_words
 from raft.core.entries import DATA_BYTES_MAX
 
 # What an EXEC may hold. It has to fit into one entry of the log, with some room for what stands around

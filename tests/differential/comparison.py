@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from kvstore.commands.dispatch import check
 from kvstore.commands.registry import COMMANDS
-from kvstore.commands.requests import RequestParser
+from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from tests.differential.histories import History, Request

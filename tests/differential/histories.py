@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from kvstore.commands import registry
 from kvstore.data.dump import encode_dump
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.resp import encode_request
 from tests.support.usages import alternatives, closing, of_keys
 

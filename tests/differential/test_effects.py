@@ -20,10 +20,10 @@ from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
 from kvstore.state import rdb_snapshot
-from kvstore.state.payload import IN_DATABASE, PLAIN, Write, encode_batch
+from kvstore.state.entry_payload import IN_DATABASE, PLAIN, Write, encode_batch
+from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
-from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
 from tests.differential import newer
 from tests.differential.histories import Writer

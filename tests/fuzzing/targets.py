@@ -34,12 +34,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import ClassVar, Final, Self, cast
 
-from kvstore.access.access import GUESS_WAIT_S_MAX
+from kvstore.access.access_control import GUESS_WAIT_S_MAX
 from kvstore.access.command_rules import allowed_by
 from kvstore.access.users import from_text, new_user, with_rules
 from kvstore.commands.dispatch import check
-from kvstore.commands.lines import encode_line, line_value
-from kvstore.commands.requests import RequestParser
+from kvstore.commands.request_parser import RequestParser
+from kvstore.commands.text_protocol import encode_line, line_value
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
@@ -48,10 +48,10 @@ from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.settings.address import Address
 from kvstore.state import snapshots
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.snapshots import verify_stream
 from kvstore.state.state_machine import restore_backup
-from kvstore.state.state_rows import StateDbError, StateHeader
+from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, HardState, encode_entries

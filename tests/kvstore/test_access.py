@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.access.access import GUESSES_FREE, Guesses, is_loopback
+from kvstore.access.access_control import GUESSES_FREE, Guesses, is_loopback
 from kvstore.access.users import User, from_text
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.protocol.resp import encode_request
@@ -26,7 +26,7 @@ from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.service.client_socket import Link
 from kvstore.service.service import Service
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.requests.pending import Pending
@@ -220,7 +220,7 @@ def test_user_when_it_logs_in_then_its_rules_are_not_parsed_under_the_lock_of_al
         locked.append(server.service.access._lock.locked())
         return from_text(name, text)
 
-    monkeypatch.setattr("kvstore.access.access.from_text", parse)
+    monkeypatch.setattr("kvstore.access.access_control.from_text", parse)
     acl(server, "SETUSER", "ann", "on", ">pw")
     talk = ann_on(server)
     acl(server, "SETUSER", "ann", "+ping")
@@ -482,7 +482,7 @@ def test_password_file_when_it_changes_while_a_user_is_looked_up_then_the_old_on
             assert server.service.access.read_file()
             return replace(user, **changes)
 
-        monkeypatch.setattr("kvstore.access.access.replace", change_file)
+        monkeypatch.setattr("kvstore.access.access_control.replace", change_file)
         assert server.service.access.find("default")
         with pytest.raises(redis.AuthenticationError):
             client(server, password="old").get("k")
@@ -604,7 +604,7 @@ def test_client_when_it_has_to_show_a_certificate_then_only_one_with_it_gets_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a client may come from another host, without a password."""
-    monkeypatch.setattr("kvstore.access.access.is_loopback", lambda host: False)
+    monkeypatch.setattr("kvstore.access.access_control.is_loopback", lambda host: False)
     files = make_certificates(tmp_path)
     flags = {"cert": files.certificate, "key": files.key, "ca": files.authority}
     given = [f"--tls-{name}={path}" for name, path in flags.items()]

@@ -15,8 +15,8 @@ import pytest
 from kvstore.errors import BusyError, KVError, SerialReusedError
 from kvstore.protocol.replies import OK, RepeatedReply, Reply
 from kvstore.server.listener import TCPServer
-from kvstore.state import exactly_once, state_rows
-from kvstore.state.payload import encode_words
+from kvstore.state import sessions, state_schema
+from kvstore.state.entry_payload import encode_words
 from kvstore.state.store import LEVEL_1, Agreement, KeyValueStore
 from kvstore.version import PROGRAM, UNIX_DEADLINES_LEVEL, USERS_LEVEL
 from raft.core.errors import NewerProgramNeededError, NoLeaderError, NotLeaderError
@@ -195,7 +195,7 @@ def test_sessions_when_used_in_one_entry_then_a_node_that_restarts_ends_the_same
     loaded = load(tmp_path)
     assert [*loaded.sessions] == [*store.sessions] == [1, 7, 3, 9, 5]
 
-    monkeypatch.setattr(exactly_once, "SESSIONS_MAX", 3)
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 3)
     for one in (store, loaded):
         write(one, b"SESSION", b"OPEN", b"4")
 
@@ -412,9 +412,9 @@ def test_state_of_a_newer_program_is_refused_with_its_version(
     """To read it as far as possible would lose the rest."""
     with open_db(tmp_path) as db:
         flush(store, db)
-    monkeypatch.setattr(state_rows, "FORMATS", (1, 4, 5))
+    monkeypatch.setattr(state_schema, "FORMATS", (1, 4, 5))
 
-    with pytest.raises(state_rows.StateDbError, match=r"format version 6.*Start the version"):
+    with pytest.raises(state_schema.StateDbError, match=r"format version 6.*Start the version"):
         load(tmp_path)
 
 

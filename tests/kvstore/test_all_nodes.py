@@ -14,7 +14,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.server.listener import TCPServer
 from kvstore.service import cluster_query
 from kvstore.service.cluster_query import ASK, PIECE_BYTES, AllNodes, Question
-from kvstore.state.payload import decode_words, encode_payload
+from kvstore.state.entry_payload import decode_words, encode_payload
 from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
 
 NAMES = "node1", "node2", "node3"

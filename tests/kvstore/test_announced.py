@@ -19,7 +19,7 @@ from kvstore.handlers.advertised_master import (
 from kvstore.handlers.discovery_commands import known_primary
 from kvstore.server.http.metrics import exposition
 from kvstore.server.listener import TCPServer
-from kvstore.state.upkeep import ANNOUNCED_MASTER, announcement
+from kvstore.state.internal_entries import ANNOUNCED_MASTER, announcement
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, MemberId
 from raft.core.ready import Role

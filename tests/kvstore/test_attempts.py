@@ -22,7 +22,7 @@ from kvstore.scripts.script_cache import ScriptCache, sha_of
 from kvstore.scripts.script_request import Job, Outcome
 from kvstore.scripts.speculative import TRIES_MAX, Attempt, Attempts
 from kvstore.server.listener import TCPServer
-from kvstore.state.payload import IN_DATABASE, Write
+from kvstore.state.entry_payload import IN_DATABASE, Write
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import Basis

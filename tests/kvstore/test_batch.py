@@ -14,7 +14,7 @@ import pytest
 from kvstore.protocol.resp import encode_request
 from kvstore.server import batch
 from kvstore.server.listener import TCPServer
-from kvstore.state.payload import decode_payload
+from kvstore.state.entry_payload import decode_payload
 from kvstore.version import PROGRAM
 from raft.requests.pending import Pending
 from tests.raft.support.waits import in_thread

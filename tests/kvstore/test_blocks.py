@@ -10,7 +10,7 @@ from contextlib import nullcontext
 import pytest
 
 from benchmarks.blocks import new_store, write
-from kvstore.commands import lines
+from kvstore.commands import text_protocol
 from kvstore.commands.dispatch import function_of
 from kvstore.data.engine import blocks as blocks_module
 from kvstore.data.engine import collection
@@ -431,7 +431,7 @@ def test_long_read_leaves_the_store_to_others(
     assert isinstance(made, Parts) or argv[0] in _AT_ONCE
 
     assert joined([encode_pieces(reply, protocol)]) == encode_reply(at_once, protocol)
-    assert lines.line_value(reply.make()) == lines.line_value(at_once)
+    assert text_protocol.line_value(reply.make()) == text_protocol.line_value(at_once)
 
 
 def read_now(store: KeyValueStore, argv: list[bytes]) -> Reply:

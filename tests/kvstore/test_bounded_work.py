@@ -17,7 +17,7 @@ from kvstore.data.stream.stream_state import Stream
 from kvstore.errors import TooLargeError
 from kvstore.protocol.replies import Later
 from kvstore.state import store as store_module
-from kvstore.state.payload import PLAIN
+from kvstore.state.entry_payload import PLAIN
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from tests.support.states import NOW, read_made, read_one, write, write_lines

@@ -33,8 +33,8 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.state import exactly_once
-from kvstore.state.payload import encode_payload
+from kvstore.state import sessions
+from kvstore.state.entry_payload import encode_payload
 from tests.support.fake_cluster import (
     FakeCluster,
     FakeNode,
@@ -514,7 +514,7 @@ def test_session_when_writes_are_interrupted_then_the_next_ones_go_on(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(exactly_once, "SERIALS_MAX", 3)
+    monkeypatch.setattr(sessions, "SERIALS_MAX", 3)
     client.set("k", 1)
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(NodeConnection, "send", interrupted)

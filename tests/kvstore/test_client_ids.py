@@ -8,9 +8,9 @@ import pytest
 
 from kvstore.server.listener import TCPServer
 from kvstore.service.client_ids import FIRST_WITHOUT_PLACE, ClientIds
-from kvstore.state.client_places import PLACES, decode_places, with_newcomers
+from kvstore.state.internal_entries import places_due
+from kvstore.state.node_numbers import PLACES, decode_places, with_newcomers
 from kvstore.state.store import CLIENT_PLACES
-from kvstore.state.upkeep import places_due
 from kvstore.version import CLIENT_PLACES_LEVEL
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import Member, Membership

@@ -18,12 +18,12 @@ from kvstore.commands.registry import (
     lookup,
     required_level,
 )
-from kvstore.commands.requests import RequestParser
+from kvstore.commands.request_parser import RequestParser
 from kvstore.data.dump import encode_dump
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, INT64_MIN, parse_int
-from kvstore.protocol.command import Command
-from kvstore.protocol.patterns import PATTERN_BYTES_MAX
+from kvstore.protocol.command_spec import Command
+from kvstore.protocol.glob_patterns import PATTERN_BYTES_MAX
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, PROGRAM, USERS_LEVEL
 from tests.support.usages import least, requests

@@ -16,7 +16,7 @@ from kvstore.handlers.config_parameters import FOR_ALL_NODES, PARAMETERS
 from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
 from kvstore.service.redis_config import SETTABLE
-from kvstore.state.payload import encode_payload, encode_words
+from kvstore.state.entry_payload import encode_payload, encode_words
 from kvstore.state.store import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
 from raft.core.entries import Entry, EntryKind

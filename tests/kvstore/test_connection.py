@@ -18,7 +18,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.access.users import default_user
-from kvstore.commands import lines
+from kvstore.commands import text_protocol as lines
 from kvstore.feeds.output_buffers import Sendable, WaitingReplies
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Reply, joined, reply_size_bytes
 from kvstore.protocol.resp import encode_request
@@ -27,7 +27,7 @@ from kvstore.server.connection_limit import ACCEPT_PAUSE_S
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
 from kvstore.service.client import Client
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.version import PROGRAM
 from raft.apply.cluster_clock import ClusterClock

@@ -20,7 +20,7 @@ from kvstore.scripts import row_sync
 from kvstore.scripts.row_sync import SentRows
 from kvstore.scripts.worker_state import CopiedState
 from kvstore.server.listener import TCPServer
-from kvstore.state.payload import PLAIN, decode_payload
+from kvstore.state.entry_payload import PLAIN, decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM

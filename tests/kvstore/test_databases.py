@@ -16,8 +16,8 @@ from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
 from kvstore.server.listener import TCPServer
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
+from kvstore.state.internal_entries import first_payloads
 from kvstore.state.store import DATABASES_AGREED, KeyValueStore
-from kvstore.state.upkeep import first_payloads
 from kvstore.version import DATABASES_LEVEL, PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import NOW, flush, load, open_db, write

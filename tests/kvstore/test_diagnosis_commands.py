@@ -14,7 +14,7 @@ from kvstore.feeds import monitor
 from kvstore.protocol.parser import quoted
 from kvstore.protocol.replies import Argv
 from kvstore.server.listener import TCPServer
-from kvstore.state.payload import PLAIN
+from kvstore.state.entry_payload import PLAIN
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM

@@ -8,7 +8,7 @@ from benchmarks.blocks import new_store
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import ExpiringHashValue, HashValue, ListValue
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import PLAIN, encode_batch
+from kvstore.state.entry_payload import PLAIN, encode_batch
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM

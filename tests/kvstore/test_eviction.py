@@ -11,8 +11,8 @@ import redis
 from kvstore.data.engine.key_access import KeyUses
 from kvstore.server.listener import TCPServer
 from kvstore.settings.config import MemoryPolicy
+from kvstore.state.entry_payload import in_words
 from kvstore.state.eviction import Evictor
-from kvstore.state.payload import in_words
 from kvstore.state.state_machine import commands_in
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM

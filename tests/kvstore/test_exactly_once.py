@@ -17,13 +17,13 @@ from benchmarks.blocks import new_store
 from kvstore.errors import AnswerForgottenError, KVError
 from kvstore.protocol.replies import OK, RepeatedReply, Reply
 from kvstore.protocol.resp import encode_reply
-from kvstore.state import exactly_once
-from kvstore.state.exactly_once import (
+from kvstore.state import sessions
+from kvstore.state.entry_payload import PLAIN, enclosed, encode_payload
+from kvstore.state.sessions import (
     ANSWERS_BYTES_MAX,
     SERIALS_MAX,
     SESSION_TTL_MS,
 )
-from kvstore.state.payload import PLAIN, enclosed, encode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
@@ -289,7 +289,7 @@ def test_sessions_when_too_many_then_the_one_unused_for_longest_goes(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Opening never fails, and what is in use stays."""
-    monkeypatch.setattr(exactly_once, "SESSIONS_MAX", 3)
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 3)
     second, third = node.open(), node.open()
     node.do(1, "INCR n")
 
@@ -305,7 +305,7 @@ def test_sessions_when_they_take_too_much_memory_then_the_one_unused_for_longest
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ten thousand sessions of a mebibyte each would be a way to fill a node."""
-    monkeypatch.setattr(exactly_once, "SESSIONS_BYTES_MAX", 10_000)
+    monkeypatch.setattr(sessions, "SESSIONS_BYTES_MAX", 10_000)
     node.write(b"SET", b"k", b"x" * 5000)
     node.do(1, "GETSET k small")
     other = node.open()
@@ -322,7 +322,7 @@ def test_sessions_when_a_transaction_uses_several_then_a_restart_keeps_their_ord
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uses: list[str]
 ) -> None:
     """Otherwise the restarted node lets go of another one than the others do, and stops serving."""
-    monkeypatch.setattr(exactly_once, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
     if uses[0].startswith("DO"):
@@ -381,7 +381,7 @@ import json
 import psutil
 from kvstore.state import exactly_once
 from kvstore.state import store as kv_store
-from kvstore.state.payload import enclosed, encode_payload
+from kvstore.state.entry_payload import enclosed, encode_payload
 
 exactly_once.SESSIONS_BYTES_MAX = 1 << 40
 store, process = kv_store.KeyValueStore(), psutil.Process()

@@ -8,13 +8,13 @@ import pytest
 
 from kvstore.data.engine.dirty_rows import Touched
 from kvstore.errors import BadRequestError
-from kvstore.protocol.plain_runs import PlainSets, plain_sets
+from kvstore.protocol.fast_path import PlainSets, plain_sets
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.payload import PLAIN, encode_batch, encode_payload, encode_sets
+from kvstore.state.entry_payload import PLAIN, encode_batch, encode_payload, encode_sets
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.transactions import encode_exec
-from kvstore.state.undelivered import Courier, name_of
+from kvstore.state.unacked_pops import Courier, name_of
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 

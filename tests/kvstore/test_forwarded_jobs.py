@@ -16,8 +16,8 @@ from kvstore.scripts.scheduler import NotBusyError
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Job, Outcome
 from kvstore.server.listener import TCPServer
-from kvstore.state.jobs import JobAnswer, answer_request, decode_answer
-from kvstore.state.payload import PLAIN, Write, encode_words
+from kvstore.state.entry_payload import PLAIN, Write, encode_words
+from kvstore.state.forwarded_scripts import JobAnswer, answer_request, decode_answer
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import CALLS_LEVEL, PROGRAM

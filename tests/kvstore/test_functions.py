@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from kvstore.server.listener import TCPServer
-from kvstore.state import libraries
+from kvstore.state import function_libraries
 from kvstore.state.store import LIBRARIES
 from kvstore.version import FUNCTIONS_LEVEL, PROGRAM
 from tests.support.cluster import eventually
@@ -147,7 +147,7 @@ def test_library_of_a_member_that_knows_none_is_refused(
 def test_libraries_when_they_are_too_large_then_the_last_one_is_refused(
     client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libraries, "LIBRARIES_BYTES_MAX", 1000)
+    monkeypatch.setattr(function_libraries, "LIBRARIES_BYTES_MAX", 1000)
     client.function_load(COUNT)
     with pytest.raises(redis.ResponseError, match="may have 1000 bytes at most"):
         client.function_load(COUNT + "--" + "x" * 1000, replace=True)

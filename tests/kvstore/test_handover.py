@@ -17,8 +17,8 @@ from kvstore.feeds import migration_changes
 from kvstore.protocol.replies import Reply
 from kvstore.server.listener import TCPServer
 from kvstore.shards import SLOTS, Shard, ShardNode, parse_shards
-from kvstore.state.handover import HANDOVER, Handover, StoppedError
-from kvstore.state.payload import PLAIN, encode_payload
+from kvstore.state.entry_payload import PLAIN, encode_payload
+from kvstore.state.migration import HANDOVER, Handover, StoppedError
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES, KeyValueStore
 from kvstore.state.transactions import Basis, encode_exec

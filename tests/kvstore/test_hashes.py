@@ -12,8 +12,8 @@ from kvstore.data.basic_types.hashes import find_fields
 from kvstore.data.engine.execution_context import Event, ExpiredKeysError
 from kvstore.data.keys import PURGED_FIELDS_MAX
 from kvstore.protocol.replies import Reply
+from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
-from kvstore.state.upkeep import purge_request
 from tests.support.states import NOW, flush, load, open_db, read_one, state, write, write_lines
 
 

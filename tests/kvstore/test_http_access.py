@@ -20,7 +20,7 @@ from kvstore.server.http.port import HttpPort
 from kvstore.service.client import Client
 from kvstore.settings.parsing import parse_settings
 from kvstore.shards import SLOTS, Shard, ShardNode
-from kvstore.state.handover import HANDOVER, Handover
+from kvstore.state.migration import HANDOVER, Handover
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity

@@ -11,7 +11,7 @@ import redis
 from kvstore.feeds.output_buffers import Flow
 from kvstore.server.listener import TCPServer
 from kvstore.service.stats import Excess
-from kvstore.state.libraries import Function, Library, encode_libraries
+from kvstore.state.function_libraries import Function, Library, encode_libraries
 from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM
 from tests.raft.support.waits import PATIENCE_S, in_thread

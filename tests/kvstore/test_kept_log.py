@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.node.kept_log import ROOM_BYTES, KeptLog, remove_old
-from kvstore.state.past import Base
+from kvstore.node.log_retention import ROOM_BYTES, KeptLog, remove_old
+from kvstore.state.point_in_time import Base
 from raft.storage.log_archive import kept_stretches
 
 NOW_S = 1_700_000_000
@@ -113,7 +113,7 @@ def test_kept_log_when_a_segment_goes_during_the_look_then_that_is_no_trouble(
 ) -> None:
     """Another thread removes what is too old."""
     stretches = kept_stretches(keeper.directory)
-    monkeypatch.setattr("kvstore.node.kept_log.kept_stretches", lambda _: stretches)
+    monkeypatch.setattr("kvstore.node.log_retention.kept_stretches", lambda _: stretches)
     stretches[0].path.unlink()
     KeptLog(keeper.service).look()
     assert not [call for call in keeper.service.troubles.note.mock_calls if call.args[1]]

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.data.engine.scan_order import KeyOrder
 from kvstore.protocol.replies import Reply
-from kvstore.state.payload import enclosed
+from kvstore.state.entry_payload import enclosed
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from tests.support.states import NOW, read_one, write

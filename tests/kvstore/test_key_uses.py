@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.commands.used_keys import note_run
+from kvstore.commands.key_stats import note_run
 from kvstore.data.engine import key_access
 from kvstore.data.engine.key_access import KeyUses
 from kvstore.server.listener import TCPServer
 from kvstore.service.access_gossip import UseNotices
-from kvstore.state.payload import decode_words
+from kvstore.state.entry_payload import decode_words
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of

@@ -22,10 +22,10 @@ from kvstore.commands import registry
 from kvstore.commands.dispatch import check
 from kvstore.data.engine.value_types import Value
 from kvstore.errors import KVError
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_reply, encode_request
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import KeyValueStore
 from tests.differential.histories import Writer
 from tests.differential.servers import Connection, redis_server

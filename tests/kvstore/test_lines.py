@@ -9,7 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.commands.lines import JSON_BYTES_MAX, JSONText, encode_line, line_key, line_value
+from kvstore.commands.text_protocol import (
+    JSON_BYTES_MAX,
+    JSONText,
+    encode_line,
+    line_key,
+    line_value,
+)
 from kvstore.errors import BusyError
 from kvstore.protocol.replies import OK, Reply, Verbatim
 from tests.kvstore.test_values import NUMBER_TEXTS

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.commands.requests import UNAUTHENTICATED_BYTES_MAX, RequestParser
+from kvstore.commands.request_parser import UNAUTHENTICATED_BYTES_MAX, RequestParser
 from kvstore.errors import TooLargeError
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer

@@ -20,7 +20,7 @@ import pytest
 
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import free_ports
-from kvstore.node.logs import FLUSH_S, RECORDS_MAX, LogQueue, formatter_for
+from kvstore.node.log_output import FLUSH_S, RECORDS_MAX, LogQueue, formatter_for
 from kvstore.settings.parsing import parse_settings
 from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, ask, eventually
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import KVError
-from kvstore.state.memory import (
+from kvstore.state.memory_budget import (
     data_bytes_max,
     memory_of_host,
     memory_warnings,

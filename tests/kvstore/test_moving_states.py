@@ -16,7 +16,7 @@ import pytest
 from kvstore.data.engine.dirty_rows import Slice
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
-from kvstore.state.state_rows import StateHeader
+from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core.entries import HardState
 from raft.core.membership import MemberId, Membership, Snapshot

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.data.engine.execution_context import Event
-from kvstore.protocol.notify import messages, parse_classes, show_classes
+from kvstore.protocol.keyspace_events import messages, parse_classes, show_classes
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, Talk, agree_on

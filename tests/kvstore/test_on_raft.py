@@ -17,7 +17,7 @@ from kvstore.errors import BadRequestError
 from kvstore.errors import BusyError as NotNowError
 from kvstore.handlers.admin_commands import change_members
 from kvstore.protocol.replies import Reply
-from kvstore.state.payload import encode_words
+from kvstore.state.entry_payload import encode_words
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM
 from raft.core.errors import (

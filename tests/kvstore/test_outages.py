@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 import pytest
 
+from kvstore.state.internal_entries import due_payloads
 from kvstore.state.store import KeyValueStore
-from kvstore.state.upkeep import due_payloads
 from kvstore.version import PROGRAM
 from raft.apply.cluster_clock import STEP_MS, ClusterClock
 from raft.core.membership import Membership

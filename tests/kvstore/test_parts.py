@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.state.past import Replay, find_pasts
-from kvstore.state.payload import encode_payload
-from kvstore.state.rescue import apply_entry, apply_log
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.log_replay import apply_entry, apply_log
+from kvstore.state.point_in_time import Replay, find_pasts
 from kvstore.state.snapshots import load_copy
 from kvstore.state.state_machine import restore_backup
-from kvstore.state.state_rows import StateDbError, StateHeader
+from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core import chunks
 from raft.core.entries import Entry, EntryKind, Part, encode_entries

@@ -9,10 +9,18 @@ from typing import Final
 
 import pytest
 
-from kvstore.state.past import Base, GapError, Past, Replay, find_pasts, hand_made, last_backups
-from kvstore.state.rescue import write_changed
+from kvstore.state.log_replay import write_changed
+from kvstore.state.point_in_time import (
+    Base,
+    GapError,
+    Past,
+    Replay,
+    find_pasts,
+    hand_made,
+    last_backups,
+)
 from kvstore.state.snapshots import load_copy
-from kvstore.state.state_rows import StateHeader
+from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from tests.support.left_members import command, entries, second, write_member
 from tests.support.states import NOW

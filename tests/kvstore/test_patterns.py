@@ -9,7 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.errors import TooLargeError
-from kvstore.protocol.patterns import PART_CHARS_MAX, PATTERN_BYTES_MAX, SHORT_BYTES_MAX, glob_match
+from kvstore.protocol.glob_patterns import (
+    PART_CHARS_MAX,
+    PATTERN_BYTES_MAX,
+    SHORT_BYTES_MAX,
+    glob_match,
+)
 
 
 @functools.lru_cache(maxsize=100_000)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.protocol.arguments import INT64_MAX
-from kvstore.state.payload import (
+from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
     IN_DATABASE,
     PLAIN,

@@ -31,7 +31,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.server.retry import HOLD_S
 from kvstore.service.client import Client
 from kvstore.service.service import Service
-from kvstore.state.payload import decode_payload
+from kvstore.state.entry_payload import decode_payload
 from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.requests.pending import Pending

@@ -16,13 +16,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.blocks import new_store
-from kvstore.commands.requests import RequestParser
+from kvstore.commands.request_parser import RequestParser
 from kvstore.data.engine.dirty_rows import Copied, Slice
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.errors import KVError
+from kvstore.protocol.fast_path import PlainGets, PlainSets
 from kvstore.protocol.parser import Item
-from kvstore.protocol.plain_runs import PlainGets, PlainSets
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import (
     encode_request,
@@ -33,7 +33,7 @@ from kvstore.protocol.resp import (
 from kvstore.server import operations
 from kvstore.server.request import Request
 from kvstore.service.client import Client
-from kvstore.state.payload import (
+from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
     PLAIN,
     decode_payload,

@@ -10,7 +10,7 @@ from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_request import Job
 from kvstore.server.listener import TCPServer
-from kvstore.state.payload import PLAIN
+from kvstore.state.entry_payload import PLAIN
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import Basis, encode_exec
 from kvstore.version import DRAWS_LEVEL, PROGRAM

@@ -22,7 +22,7 @@ from kvstore.data.rdb.serialization import (
     in_order,
 )
 from kvstore.state import rdb_snapshot
-from kvstore.state.libraries import Library, encode_libraries
+from kvstore.state.function_libraries import Library, encode_libraries
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.state_file import StateDb
 from kvstore.state.store import DATABASES_AGREED, LIBRARIES, KeyValueStore

@@ -9,7 +9,7 @@ import pytest
 from kvstore.commands.change_messages import Change, Form, encode
 from kvstore.feeds.recent_changes import RecentChanges, writes_in
 from kvstore.feeds.watcher_index import START_BYTES_MAX, WatchIndex
-from kvstore.protocol.patterns import compile_glob
+from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.resp import encode_request
 
 PATTERNS = [b"*", b"a", b"a*", b"ab", b"ab*", b"*b", b"a?", b"[ab]b", b"a\\*", b"b*a", b"abc", b""]

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import kvstore.protocol.resp
-from kvstore.commands.requests import RequestParser
+from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.parser import LINE_BYTES_MAX, Item
 from kvstore.protocol.resp import encode_request

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.state.payload import encode_payload
-from kvstore.state.rescue import apply_log
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.log_replay import apply_log
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind, encode_entries

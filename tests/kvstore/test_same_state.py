@@ -19,10 +19,10 @@ from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Later, Reply
 from kvstore.protocol.resp import encode_reply
-from kvstore.state.payload import IN_DATABASE, PLAIN, Write, encode_batch
+from kvstore.state.entry_payload import IN_DATABASE, PLAIN, Write, encode_batch
+from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import Basis, encode_exec
-from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
 from tests.differential.histories import Writer
 from tests.support.effects import HeardEffects

@@ -11,7 +11,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.scripts import call_observer
 from kvstore.scripts.call_observer import CallNotes, Calls, decode_shown, encode_shown, read_calls
 from kvstore.scripts.worker_process import NONSENSE
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 
 
 def through_the_pipe(notes: CallNotes) -> Calls:

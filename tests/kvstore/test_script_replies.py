@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.protocol.replies import Double, NullArray, Pairs, Reply, SimpleString
 from kvstore.server.listener import TCPServer
-from kvstore.state.payload import decode_payload
+from kvstore.state.entry_payload import decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import decode_exec
 from kvstore.version import PROGRAM

@@ -32,7 +32,7 @@ from kvstore.scripts.runner import TURN_BYTES_MAX
 from kvstore.scripts.script_request import Job
 from kvstore.server.listener import TCPServer
 from kvstore.service import stats as stats_module
-from kvstore.state.payload import IN_DATABASE
+from kvstore.state.entry_payload import IN_DATABASE
 from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.support.cluster import PATIENCE_S, LineConnection, eventually

@@ -8,14 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.node import secret
-from kvstore.node.secret import ProofRule, SecretFile, SecretFileError
+from kvstore.node import cluster_secret
+from kvstore.node.cluster_secret import ProofRule, SecretFile, SecretFileError
 
 
 def test_default_file_when_many_nodes_start_at_once_then_all_have_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(secret, "default_paths", lambda: [tmp_path / "home" / "cluster-secret"])
+    monkeypatch.setattr(
+        cluster_secret, "default_paths", lambda: [tmp_path / "home" / "cluster-secret"]
+    )
     with ThreadPoolExecutor(20) as pool:
         files = list(pool.map(lambda n: SecretFile(None, tmp_path / f"node{n}"), range(40)))
     assert len({file.known() for file in files}) == 1
@@ -31,12 +33,12 @@ def test_default_file_when_there_is_no_home_then_nodes_still_find_the_same(
     def no_home() -> Path:
         raise RuntimeError("Could not determine home directory.")
 
-    places = secret.default_paths()
+    places = cluster_secret.default_paths()
     assert len(places) == 2
     monkeypatch.setattr(Path, "home", no_home)
-    assert secret.default_paths() == places[1:]
+    assert cluster_secret.default_paths() == places[1:]
     monkeypatch.setattr(
-        secret, "default_paths", lambda: [Path("/proc/no/s"), tmp_path / "shared" / "s"]
+        cluster_secret, "default_paths", lambda: [Path("/proc/no/s"), tmp_path / "shared" / "s"]
     )
     nodes = [SecretFile(None, tmp_path / name) for name in "ab"]
     assert nodes[0].path == nodes[1].path == tmp_path / "shared" / "s"
@@ -45,7 +47,9 @@ def test_default_file_when_there_is_no_home_then_nodes_still_find_the_same(
 def test_default_file_when_no_place_is_shared_then_it_is_with_the_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(secret, "default_paths", lambda: [Path("/proc/nobody/cluster-secret")])
+    monkeypatch.setattr(
+        cluster_secret, "default_paths", lambda: [Path("/proc/nobody/cluster-secret")]
+    )
     assert SecretFile(None, tmp_path).path == tmp_path / "cluster-secret"
 
 
@@ -68,7 +72,7 @@ def test_default_file_when_somebody_else_may_have_put_it_there_then_another_plac
         place.chmod(0o1777)
     elif planted != "link":
         os.chown(place if planted == "directory" else place / "cluster-secret", 1, 1)
-    monkeypatch.setattr(secret, "default_paths", lambda: [place / "cluster-secret"])
+    monkeypatch.setattr(cluster_secret, "default_paths", lambda: [place / "cluster-secret"])
 
     assert SecretFile(None, tmp_path / "data").path == tmp_path / "data" / "cluster-secret"
 
@@ -133,10 +137,12 @@ def test_secret_when_noted_then_the_data_finds_it_whoever_starts_the_node(
     """sudo and cron have other home directories, and that of a container may be new each time."""
     data, home = tmp_path / "data", tmp_path / "home" / "cluster-secret"
     data.mkdir()
-    monkeypatch.setattr(secret, "default_paths", lambda: [home])
+    monkeypatch.setattr(cluster_secret, "default_paths", lambda: [home])
     SecretFile(None, data).note()
     known = SecretFile(None, data).known()
-    monkeypatch.setattr(secret, "default_paths", lambda: [tmp_path / "root" / "cluster-secret"])
+    monkeypatch.setattr(
+        cluster_secret, "default_paths", lambda: [tmp_path / "root" / "cluster-secret"]
+    )
     assert SecretFile(None, data).path == home
     assert SecretFile(None, tmp_path / "new").path == home, "a new node beside it"
     assert SecretFile(None, tmp_path / "elsewhere" / "new").known() != known

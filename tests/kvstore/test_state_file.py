@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 
 from kvstore.data.engine import keyspace
 from kvstore.data.engine.dirty_rows import Slice, Table
-from kvstore.state import snapshots, state_file, state_rows
+from kvstore.state import snapshots, state_file, state_schema
 from kvstore.state.snapshots import verify_stream
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
@@ -84,7 +84,7 @@ def failpoints(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Callable[[str],
 def small_groups() -> Iterator[None]:
     """Let a few rows make many steps of a save, a few changes be folded, and a few bytes be long."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(state_rows, "_SORT_ROWS", 1)
+        patch.setattr(state_schema, "_SORT_ROWS", 1)
         patch.setattr(state_file, "_UNFOLDED_BYTES_MAX", 40_000)
         patch.setattr(keyspace, "STRING_BYTES_MAX", 40)
         yield
@@ -133,7 +133,7 @@ def test_save_when_there_are_more_rows_than_a_statement_takes_then_all_are_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Groups by count and by size, for rows and for deletions, have no seams."""
-    monkeypatch.setattr(state_rows, "_SORT_ROWS", 10_000)
+    monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
     store, chance = KeyValueStore(), random.Random(1)
     for number in range(25_000):
         write(store, b"SET", b"%d" % number, b"x" * chance.choice((0, 9, 90)))
@@ -593,7 +593,7 @@ import pathlib, random, sys
 import psutil
 from kvstore.data.engine.dirty_rows import Slice, Table
 from kvstore.state.state_file import StateDb
-from kvstore.state.state_rows import StateHeader
+from kvstore.state.state_schema import StateHeader
 
 file, process = StateDb(pathlib.Path(sys.argv[1]), fsync=False), psutil.Process()
 rows = [(b"%d" % n, 1, 0, bytes(200)) for n in random.sample(range(100_000), 100_000)]

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.state import snapshots, state_rows
+from kvstore.state import snapshots, state_schema
 from kvstore.state.snapshots import verify_stream
-from kvstore.state.state_rows import StateDbError, UnknownStateVersionError
+from kvstore.state.state_schema import StateDbError, UnknownStateVersionError
 from kvstore.state.store import KeyValueStore
 from tests.support.states import (
     State,
@@ -295,7 +295,7 @@ def tampered(path: Path, change: str) -> None:
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(change)
     fd = os.open(path, os.O_RDWR)
-    snapshots.SnapshotReader(state_rows.StateHeader(), fd).close()
+    snapshots.SnapshotReader(state_schema.StateHeader(), fd).close()
 
 
 @pytest.mark.parametrize(

@@ -19,9 +19,9 @@ from kvstore.data.engine.execution_context import Deadline, ExpiredKeysError
 from kvstore.data.engine.keyspace import EXPIRED_KEYS_BYTES_MAX
 from kvstore.errors import KVError, MismatchError, TooLargeError
 from kvstore.protocol.replies import OK, Reply, SimpleString
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import HISTORY_ENTRIES, KeyValueStore
-from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
 from raft.core.errors import NewerProgramNeededError
 from tests.support.program import ROOT
@@ -766,7 +766,7 @@ def test_memory_bytes_when_everything_is_deleted_is_zero_again(node: Node) -> No
 MEMORY_PROGRAM = """
 import json, sys
 import psutil
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import KeyValueStore
 
 store, process = KeyValueStore(), psutil.Process()

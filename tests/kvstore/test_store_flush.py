@@ -9,7 +9,7 @@ from contextlib import nullcontext
 import pytest
 
 from kvstore.data.engine.dirty_rows import KeyRow, Slice, Table
-from kvstore.state import exactly_once
+from kvstore.state import sessions
 from kvstore.state.store import FLUSH_ROWS_MAX, HISTORY_ENTRIES, KeyValueStore
 from tests.support.states import NOW, state, write, write_lines
 
@@ -197,7 +197,7 @@ def test_load_gives_sessions_back_in_the_order_of_their_last_use(
     store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The one that goes next is not the one with the first row."""
-    monkeypatch.setattr(exactly_once, "SESSIONS_MAX", 3)
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 3)
     write_lines(store, *["SESSION OPEN"] * 3, "SESSION DO 1 1 1 DEL a")
     rows = state(store)[4].values()
     for order in (rows, reversed(rows)):

@@ -12,7 +12,13 @@ from hypothesis import strategies as st
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
-from kvstore.state.payload import IN_DATABASE, enclosed, encode_batch, encode_payload, in_words
+from kvstore.state.entry_payload import (
+    IN_DATABASE,
+    enclosed,
+    encode_batch,
+    encode_payload,
+    in_words,
+)
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM, USERS_LEVEL

@@ -9,11 +9,10 @@ import pytest
 
 from kvstore.feeds.psync.command_rewrite import Effects
 from kvstore.feeds.psync.stream_writer import StreamWriter
-from kvstore.protocol.plain_runs import plain_sets
+from kvstore.protocol.fast_path import plain_sets
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import ReplyParser, encode_request
-from kvstore.state.libraries import Library, codes_in, encode_libraries
-from kvstore.state.payload import (
+from kvstore.state.entry_payload import (
     IN_DATABASE,
     PLAIN,
     Write,
@@ -21,6 +20,7 @@ from kvstore.state.payload import (
     encode_payload,
     encode_sets,
 )
+from kvstore.state.function_libraries import Library, codes_in, encode_libraries
 from kvstore.state.replica_stream import PING, REPLICA_STREAM
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup

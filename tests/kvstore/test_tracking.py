@@ -12,7 +12,7 @@ from kvstore.feeds.tracking.tracker import Tracking
 from kvstore.feeds.tracking.tracking_table import Cache, Mode
 from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
-from kvstore.state.following import Follower
+from kvstore.state.apply_observers import Follower
 from kvstore.version import PROGRAM
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked, client_of

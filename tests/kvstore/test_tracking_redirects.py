@@ -11,7 +11,7 @@ import pytest
 from kvstore.feeds.tracking.invalidation_messages import CHANNEL
 from kvstore.feeds.tracking.redirects import NOTICE_BYTES_MAX, Redirects
 from kvstore.protocol.resp import encode_push
-from kvstore.state.payload import decode_words
+from kvstore.state.entry_payload import decode_words
 
 PATIENCE_S = 10.0  # two election timeouts
 TARGET = 7

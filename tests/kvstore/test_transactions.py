@@ -14,10 +14,10 @@ from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply, SimpleString
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.server.listener import TCPServer
-from kvstore.state.payload import IN_DATABASE, PLAIN, Write, enclosed
+from kvstore.state.entry_payload import IN_DATABASE, PLAIN, Write, enclosed
+from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import Basis, LoggedExec, decode_exec, encode_exec
-from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, connect

@@ -13,9 +13,9 @@ from kvstore.commands.dispatch import check
 from kvstore.errors import BadRequestError
 from kvstore.handlers.handler_table import FUNCTIONS
 from kvstore.handlers.subcommands import Subcommands
-from kvstore.protocol import patterns
-from kvstore.protocol.patterns import Matcher
-from kvstore.protocol.redis_names import REDIS_ALONE
+from kvstore.protocol import glob_patterns
+from kvstore.protocol.glob_patterns import Matcher
+from kvstore.protocol.redis_command_names import REDIS_ALONE
 
 HASH = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4"  # of "pw"
 
@@ -334,7 +334,7 @@ def test_patterns_when_a_user_has_many_then_they_are_compiled_once(
 
     def compile_glob(pattern: bytes) -> Matcher:
         compiled.append(pattern)
-        return patterns.compile_glob(pattern)
+        return glob_patterns.compile_glob(pattern)
 
     monkeypatch.setattr("kvstore.access.users.compile_glob", compile_glob)
     ann = user(" ".join(f"~app{number}:* &app{number}:*" for number in range(100)) + " +@all")

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.protocol.values import SpelledFloat, json_or_text, text_or_json_bytes
+from kvstore.protocol.json_values import SpelledFloat, json_or_text, text_or_json_bytes
 from tests.kvstore.test_requests import is_linear
 
 JSON_VALUES = st.recursive(
@@ -173,7 +173,7 @@ def test_json_when_nested_too_deep_then_the_recursive_reader_never_sees_it(
 ) -> None:
     """On Python 3.13 it would outgrow the stack of a server's thread, and the process would die."""
     reader = Mock()
-    monkeypatch.setattr("kvstore.protocol.values._JSON_WITHOUT_LOSS", reader)
+    monkeypatch.setattr("kvstore.protocol.json_values._JSON_WITHOUT_LOSS", reader)
 
     assert json_or_text(text.encode()) == text
     assert not reader.decode.called
@@ -196,7 +196,7 @@ def test_value_when_nested_too_deep_then_the_recursive_writer_never_sees_it(
 ) -> None:
     """It outgrows the stack of a thread as the reader does."""
     writer = Mock()
-    monkeypatch.setattr("kvstore.protocol.values._COMPACT_JSON", writer)
+    monkeypatch.setattr("kvstore.protocol.json_values._COMPACT_JSON", writer)
     endless: list[object] = []
     endless += [endless, endless]
     for value in (nested(20_000, []), endless):

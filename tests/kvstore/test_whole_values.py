@@ -7,7 +7,7 @@ import json
 import pytest
 
 from benchmarks.blocks import new_store, write
-from kvstore.commands.lines import encode_reply
+from kvstore.commands.text_protocol import encode_reply
 from tests.support.states import NOW, read_one
 
 

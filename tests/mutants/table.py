@@ -39,7 +39,7 @@ MUTANTS: Final = (
     Mutant(
         "restore-stops-too-early",
         "a restore leaves out the writes of the very moment",
-        "kvstore/state/past.py",
+        "kvstore/state/point_in_time.py",
         "                if moment_ms > self._unix_ms:\n",
         "                if moment_ms >= self._unix_ms:\n",
         "tests/kvstore/test_past.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_moment",
@@ -47,7 +47,7 @@ MUTANTS: Final = (
     Mutant(
         "restore-ends-at-a-gap",
         "a restore takes a gap in the log for its end",
-        "kvstore/state/past.py",
+        "kvstore/state/point_in_time.py",
         "        if store.applied_index < self._past.logs[0].last[1]:\n",
         "        if not store.applied_index:\n",
         "tests/kvstore/test_past.py::test_replay_when_entries_are_missing_before_the_moment_then_refuses",
@@ -55,7 +55,7 @@ MUTANTS: Final = (
     Mutant(
         "restore-trusts-one-node",
         "a restore takes entries of a single node that were never committed",
-        "kvstore/state/past.py",
+        "kvstore/state/point_in_time.py",
         "        if index > self._past.committed_index and not self._has_quorum(header):\n",
         "        if index < 0:\n",
         "tests/kvstore/test_past.py::test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts",
@@ -63,7 +63,7 @@ MUTANTS: Final = (
     Mutant(
         "gap-filled-with-replaced-entries",
         "a restore fills a gap with what a primary wrote that was cut off",
-        "kvstore/state/past.py",
+        "kvstore/state/point_in_time.py",
         "committed(its[other], saved_index[other])",
         "its[other]",
         "tests/kvstore/test_past.py::"
@@ -949,7 +949,7 @@ MUTANTS: Final = (
     Mutant(
         "session-answers-not-saved",
         "the saved state has the sessions, but not the answers in them",
-        "kvstore/state/exactly_once.py",
+        "kvstore/state/sessions.py",
         "        for answer in self.answers.values():\n",
         "        for answer in ():\n",
         "tests/kvstore/test_store_flush.py::test_flush_hands_out_sessions_by_the_same_rules",
@@ -958,7 +958,7 @@ MUTANTS: Final = (
     Mutant(
         "session-serial-ignored",
         "a write that is sent again is done again",
-        "kvstore/state/exactly_once.py",
+        "kvstore/state/sessions.py",
         "        if serial in session.answers or not 0 <= ",
         "        if not 0 <= ",
         "tests/kvstore/test_exactly_once.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
@@ -967,7 +967,7 @@ MUTANTS: Final = (
     Mutant(
         "session-without-digests",
         "another command under the same serial is taken for the first one, sent again",
-        "kvstore/state/exactly_once.py",
+        "kvstore/state/sessions.py",
         "                if digest != first_digest:\n",
         "                if digest < 0:\n",
         "tests/kvstore/test_agreement.py::test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_answer",
@@ -984,7 +984,7 @@ MUTANTS: Final = (
     Mutant(
         "session-revived",
         "an unknown session is taken for a new one",
-        "kvstore/state/exactly_once.py",
+        "kvstore/state/sessions.py",
         "        session = self._find(session_id)\n        if serial in",
         "        session = self._sessions.get(session_id)\n"
         "        if session is None:\n"
@@ -998,7 +998,7 @@ MUTANTS: Final = (
     Mutant(
         "session-forgotten-serial",
         "a write whose answer was forgotten is done again",
-        "kvstore/state/exactly_once.py",
+        "kvstore/state/sessions.py",
         "        if serial < self.first_unanswered:\n",
         "        if serial < 0:\n",
         "tests/kvstore/test_exactly_once.py::test_answers_when_the_client_has_them_then_are_forgotten_and_never_done_again",
@@ -1014,7 +1014,7 @@ MUTANTS: Final = (
     Mutant(
         "sessions-in-wrong-order",
         "a state that is loaded forgets which session was used last",
-        "kvstore/state/exactly_once.py",
+        "kvstore/state/sessions.py",
         'key=attrgetter("used_place")',
         'key=attrgetter("id")',
         "tests/kvstore/test_store_flush.py::test_load_gives_sessions_back_in_the_order_of_their_last_use",
@@ -1066,7 +1066,7 @@ MUTANTS: Final = (
     Mutant(
         "lengths-of-sets-unchecked",
         "a value with a CRLF is taken for two parts of plain SETs",
-        "kvstore/protocol/plain_runs.py",
+        "kvstore/protocol/fast_path.py",
         "        and parts[5::SET_PARTS] == [*map(header_of, map(len, values))]\n",
         "",
         "tests/kvstore/test_plain_runs.py::test_set_when_its_value_looks_like_more_sets_then_they_are_not_done",
@@ -1342,7 +1342,7 @@ MUTANTS: Final = (
     Mutant(
         "restore-without-long-commands",
         "a restore or a rescue leaves out long commands, and says nothing",
-        "kvstore/state/rescue.py",
+        "kvstore/state/log_replay.py",
         "    store.parts.apply([entry], partial(_apply, store), restamped)\n",
         "    _apply(store, [entry])\n",
         "tests/kvstore/test_parts.py::test_rescue_joins_parts_in_the_backup_with_those_in_the_log",
@@ -1647,7 +1647,7 @@ MUTANTS: Final = (
     Mutant(
         "level-of-the-primary",
         "the cluster's level rises to what the primary knows, whatever the others know",
-        "kvstore/state/upkeep.py",
+        "kvstore/state/internal_entries.py",
         "    lowest = min((PROGRAM, *node.peers.programs()))\n",
         "    lowest = PROGRAM\n",
         seed=4,
@@ -1671,7 +1671,7 @@ MUTANTS: Final = (
     Mutant(
         "entries-of-many-commands-too-early",
         "commands are put into one entry before all members understand that",
-        "kvstore/state/payload.py",
+        "kvstore/state/entry_payload.py",
         "    if level == 1:\n",
         "    if level == 0:\n",
         "tests/kvstore/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",

@@ -80,7 +80,7 @@ def main(program: str, commit: str) -> None:
     is_older = Path(program, "kvstore/data/functions.py").exists()
     check = import_module(f"kvstore.{'data.functions' if is_older else 'commands.dispatch'}").check
     from kvstore.errors import KVError
-    from kvstore.state.payload import IN_DATABASE, PLAIN, encode_batch
+    from kvstore.state.entry_payload import IN_DATABASE, PLAIN, encode_batch
     from kvstore.state.store import KeyValueStore
     from kvstore.state.transactions import encode_exec
     from kvstore.version import PROGRAM

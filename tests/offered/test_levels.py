@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_level
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.version import PROGRAM
 from tests.support.usages import requests
 

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Reply
 from tests.roads.nodes import Nodes
 from tests.roads.roads import Alone

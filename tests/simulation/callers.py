@@ -18,8 +18,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import PLAIN, encode_batch, encode_payload, restamped
-from kvstore.state.upkeep import purge_request
+from kvstore.state.entry_payload import PLAIN, encode_batch, encode_payload, restamped
+from kvstore.state.internal_entries import purge_request
 from kvstore.version import PARTS_LEVEL, SERVING_LEVEL
 from raft.core.chunks import Outcome, Parts
 from raft.core.entries import Entry

@@ -32,7 +32,7 @@ from kvstore.errors import (
     SerialReusedError,
 )
 from kvstore.protocol.replies import RepeatedReply, Reply
-from kvstore.state.payload import decode_payload
+from kvstore.state.entry_payload import decode_payload
 from raft.core.membership import MemberId
 from tests.simulation.clocks import STARTED_MS
 from tests.simulation.invariants import ViolationError

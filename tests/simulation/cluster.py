@@ -36,7 +36,7 @@ from functools import partial
 from itertools import chain, islice
 
 from kvstore.data.engine.dirty_rows import Slice
-from kvstore.state.payload import decode_payload, restamped
+from kvstore.state.entry_payload import decode_payload, restamped
 from kvstore.state.store import Flush, Result
 from kvstore.version import PROGRAM, USERS_LEVEL, WITNESS_LEVEL
 from raft.apply.cluster_clock import ClusterClock
@@ -201,7 +201,7 @@ class SimServer(Watched):
         self.is_leaving = False  # it has heard that it was removed
         self.lonely_ticks = 0  # since it last knew a leader
 
-    # ---- As kvstore/state/upkeep.py sees a node ----
+    # ---- As kvstore/state/internal_entries.py sees a node ----
 
     def programs(self) -> Sequence[Program]:
         """The programs of the other members; the first version for one that has not said."""

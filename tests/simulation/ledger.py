@@ -20,7 +20,7 @@ from kvstore.errors import (
     SerialReusedError,
 )
 from kvstore.protocol.replies import RepeatedReply, Reply
-from kvstore.state.payload import decode_payload, restamped
+from kvstore.state.entry_payload import decode_payload, restamped
 from raft.core.entries import Entry
 from raft.core.ready import Role
 from tests.simulation.world import TICK_MS

@@ -20,10 +20,10 @@ from typing import Any, Final
 
 import kvstore.commands.dispatch
 import kvstore.commands.registry
+import kvstore.state.internal_entries
 import kvstore.state.store
-import kvstore.state.upkeep
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.protocol.command import ONE, Command
+from kvstore.protocol.command_spec import ONE, Command
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.version import PROGRAM
 from raft.core.messages import FIRST_PROGRAM, Program
@@ -33,7 +33,7 @@ NEXT: Final = Program(PROGRAM.level + 1, "next")
 # The modules that are copied, in the order in which they import each other.
 _MODULES: Final = (
     *("kvstore.version", "kvstore.commands.registry", "kvstore.commands.dispatch"),
-    *("kvstore.state.store", "kvstore.state.upkeep"),
+    *("kvstore.state.store", "kvstore.state.internal_entries"),
 )
 
 

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Reply
-from kvstore.state.payload import decode_payload, enclosed, encode_batches, encode_payload
+from kvstore.state.entry_payload import decode_payload, enclosed, encode_batches, encode_payload
+from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import Result
-from kvstore.state.upkeep import purge_request
 from raft.core.entries import Entry
 from raft.core.errors import BusyError, NoLeaderError, OutcomeUnknownError, RaftError
 from raft.core.membership import MemberId

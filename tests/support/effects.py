@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.data.engine.dirty_rows import Touched
 from kvstore.feeds.psync.command_rewrite import Effects
-from kvstore.protocol.plain_runs import PlainSets
+from kvstore.protocol.fast_path import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.store import KeyValueStore
 

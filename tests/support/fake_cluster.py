@@ -22,7 +22,7 @@ from typing import Self
 from kvstore.client.calls import OPEN_SESSION
 from kvstore.commands.dispatch import check
 from kvstore.commands.registry import acting
-from kvstore.commands.requests import RequestParser
+from kvstore.commands.request_parser import RequestParser
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import (
     AccessError,
@@ -33,10 +33,10 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import OK, RepeatedReply, Reply, SimpleString
 from kvstore.protocol.resp import encode_reply
-from kvstore.state.payload import enclosed, encode_payload
+from kvstore.state.entry_payload import enclosed, encode_payload
+from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
-from kvstore.state.upkeep import purge_request
 from raft.util.libc import IS_LINUX
 from tests.support.states import apply_one, read_one
 

@@ -19,11 +19,11 @@ from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.service.service import Service
 from kvstore.settings.parsing import parse_settings
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.internal_entries import purge_request
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
-from kvstore.state.upkeep import purge_request
 from kvstore.version import PROGRAM
 from raft.core.config import NodeConfig
 from raft.core.entries import Entry, EntryKind

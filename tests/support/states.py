@@ -13,10 +13,10 @@ from kvstore.data.engine import block_list, block_map, block_strings, blocks, co
 from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, Table
 from kvstore.data.stream import entries
 from kvstore.protocol.replies import Later, Reply
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_file import StateDb
-from kvstore.state.state_rows import StateHeader
+from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore, Result
 
 NOW = 1_700_000_000_000

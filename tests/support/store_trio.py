@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kvstore.protocol.replies import Reply
-from kvstore.state.payload import encode_payload
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
 from tests.raft.support.trio import BaseServer, BaseTrio

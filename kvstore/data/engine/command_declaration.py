@@ -37,7 +37,7 @@ from typing import Any, Final, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.protocol.arguments import canonical_int, parse_wait_ms
-from kvstore.protocol.command import NONE, Command, KeyPositions
+from kvstore.protocol.command_spec import NONE, Command, KeyPositions
 from kvstore.protocol.replies import Argv, Reply
 
 # A declared function, as the store calls it.
@@ -126,9 +126,7 @@ def _mistake(row: Command) -> str:
     if not row.summary:
         return "needs a docstring, for HELP"
     if unknown := [flag for flag in row.flags if f"``{flag}``" not in flags]:
-        return (
-            f"has the flag '{unknown[0]}': see kvstore/protocol/command.py for those that there are"
-        )
+        return f"has the flag '{unknown[0]}': see kvstore/protocol/command_spec.py for those that there are"
     if wrong := [each for each in row.uses if not _USES.fullmatch(each)]:
         return f"says '{wrong[0]}' of a key, which has to match {_USES.pattern}"
     has_several = row.more_keys or row.last_key != row.first_key

@@ -8,7 +8,7 @@ a hash gets another type, EXPIRING_HASH, and three more parts:
     order       deadline and field, the earliest first -> nothing
     next        the earliest deadline in cluster time and the earliest in Unix time, as text
 
-Rule 1: a field that has expired stays until a PURGE removes it (``kvstore/state/upkeep.py``), but no
+Rule 1: a field that has expired stays until a PURGE removes it (``kvstore/state/internal_entries.py``), but no
 command sees it, and a write to it makes a new one. So no command has to remove a million fields at once.
 Rule 2: an expired field never comes back. Rule 2 of ``kvstore/data/engine/keyspace.py`` says what a reader has to
 do for that.

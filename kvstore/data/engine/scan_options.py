@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, printable, syntax_error
-from kvstore.protocol.patterns import compile_glob
+from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Argv
 
 Value = TypeVar("Value")

@@ -39,8 +39,8 @@ from kvstore.feeds.blocking.wait_queues import Pipeline, Queues, turns
 from kvstore.feeds.tracking.tracker import Tracking
 from kvstore.feeds.tracking.tracking_table import Cache
 from kvstore.protocol.replies import NULL_ARRAY, Argv
-from kvstore.state.handover import StoppedError
-from kvstore.state.payload import IN_DATABASE, Write
+from kvstore.state.entry_payload import IN_DATABASE, Write
+from kvstore.state.migration import StoppedError
 from kvstore.state.state_machine import StoreMachine, results_of
 from kvstore.state.store import Result
 from raft.core.errors import (

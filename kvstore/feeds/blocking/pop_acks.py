@@ -4,7 +4,7 @@ Between a pop and its reply lies a commit, and then the way to the client. If th
 element goes back to where it was.
 
 Rule 1: what a pop has taken stays in the state too, until the client has most likely read the reply
-(``DELIVER`` and ``DELIVERED``, see ``kvstore/state/undelivered.py``). So whatever happens to this node,
+(``DELIVER`` and ``DELIVERED``, see ``kvstore/state/unacked_pops.py``). So whatever happens to this node,
 somebody can give it back: the node itself if it knows of no such delivery, else the primary, when the node is
 gone. That is sure only if another process has taken its place. Else the primary has patience.
 Rule 2: a client has read a reply if it has sent anything since, or has closed its connection in good order:
@@ -26,11 +26,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from kvstore.commands.put_back import opposite
+from kvstore.commands.requeue import opposite
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.payload import IN_DATABASE, PLAIN, Write
+from kvstore.state.entry_payload import IN_DATABASE, PLAIN, Write
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.undelivered import Courier, courier_of, name_of
+from kvstore.state.unacked_pops import Courier, courier_of, name_of
 from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import Pending

@@ -45,7 +45,7 @@ from kvstore.data.zset.geo import parse_geoadd
 from kvstore.data.zset.sorted_set import find
 from kvstore.errors import KVError
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Reply
-from kvstore.state.libraries import decode_libraries, dump
+from kvstore.state.function_libraries import decode_libraries, dump
 from kvstore.state.store import KeyValueStore
 from kvstore.version import FIELD_EXPIRY_LEVEL
 

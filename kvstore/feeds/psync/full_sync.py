@@ -24,7 +24,7 @@ from typing import BinaryIO, Final
 from kvstore.client.rdb_file import END, MAGIC
 from kvstore.data.dump import VERSION
 from kvstore.state import rdb_snapshot
-from kvstore.state.libraries import decode_libraries, rdb_records
+from kvstore.state.function_libraries import decode_libraries, rdb_records
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader

@@ -25,7 +25,7 @@ from kvstore.feeds.output_buffers import TwoWaySocket
 from kvstore.feeds.psync.full_sync import CopyError, Pace, WholeCopies, WholeCopy, file_without_keys
 from kvstore.feeds.psync.stream_writer import StreamWriter
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import PLAIN, Write
+from kvstore.state.entry_payload import PLAIN, Write
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamMark
 from kvstore.state.state_machine import StoreMachine

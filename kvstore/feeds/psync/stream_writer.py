@@ -15,10 +15,10 @@ from typing import Final
 
 from kvstore.data.engine.dirty_rows import Touched
 from kvstore.feeds.psync.command_rewrite import Effects
-from kvstore.protocol.plain_runs import PlainSets
+from kvstore.protocol.fast_path import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.state.following import Follower
+from kvstore.state.apply_observers import Follower
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.store import KeyValueStore
 

@@ -22,7 +22,7 @@ from itertools import chain
 from typing import Final, Protocol
 
 from kvstore.feeds.tracking.invalidation_messages import Drops, Listener, encode_drops
-from kvstore.state.payload import decode_words, encode_payload, encode_words
+from kvstore.state.entry_payload import decode_words, encode_payload, encode_words
 from kvstore.version import ALL_NODES_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode

@@ -1,7 +1,7 @@
 """Client-side caching (CLIENT TRACKING): clients hear when what they have read changes.
 
 A client keeps what it reads, and this node notes the keys. It follows the state, as
-``kvstore/state/following.py`` says, and tells the client of each change that it applies.
+``kvstore/state/apply_observers.py`` says, and tells the client of each change that it applies.
 
 Rule 1: a client is noted for a key before it reads it.
 Rule 2: from then on it is told nothing until the reply is sent. So it never keeps a value that was
@@ -23,10 +23,10 @@ from kvstore.data.engine.dirty_rows import Touched
 from kvstore.feeds.tracking.invalidation_messages import Listener, drops_of, encode_drops
 from kvstore.feeds.tracking.redirects import Redirects, Target
 from kvstore.feeds.tracking.tracking_table import NO_CLIENT, Cache, Mode, TrackingTable
-from kvstore.protocol.plain_runs import PlainSets
+from kvstore.protocol.fast_path import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_push
-from kvstore.state.following import Follower
+from kvstore.state.apply_observers import Follower
 from raft.node import RaftNode
 
 KEYS_TOGETHER_MAX: Final = 1000  # that are noted or forgotten under one hold of the lock

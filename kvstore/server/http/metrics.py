@@ -16,7 +16,7 @@ from kvstore.handlers.admin_commands import NodeRole, cluster_fields
 from kvstore.handlers.info import resident_bytes
 from kvstore.service.service import Service
 from kvstore.service.stats import Statistics
-from kvstore.state.memory import data_bytes_max
+from kvstore.state.memory_budget import data_bytes_max
 from kvstore.version import PROGRAM
 from raft.status import MemberStatus, NodeStatus
 from raft.util.histogram import Durations

@@ -26,7 +26,7 @@ from http.server import BaseHTTPRequestHandler
 from ipaddress import ip_address
 from typing import Final, Protocol
 
-from kvstore.access.access import is_loopback
+from kvstore.access.access_control import is_loopback
 from kvstore.commands import registry
 from kvstore.errors import AccessError
 from kvstore.handlers import witness_commands

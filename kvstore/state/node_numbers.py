@@ -1,7 +1,7 @@
 """A small number for each member, its *place*, that makes the ids of its clients unique in the cluster.
 
 One of the cluster's own texts has all places. The primary gives one to each member that has none yet
-(``kvstore/state/upkeep.py``). ``kvstore/service/client_ids.py`` makes ids of them.
+(``kvstore/state/internal_entries.py``). ``kvstore/service/client_ids.py`` makes ids of them.
 
 Rule: a member keeps its place after it has left, until all others are taken too. By then its last
 clients are long gone, even if it went on for a while because nobody could tell it.

@@ -43,7 +43,7 @@ from kvstore.errors import (
     WrongPasswordError,
 )
 from kvstore.protocol.arguments import printable, whole_text
-from kvstore.protocol.command import Command
+from kvstore.protocol.command_spec import Command
 from kvstore.protocol.replies import Argv
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords

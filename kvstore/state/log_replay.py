@@ -2,7 +2,7 @@
 
 A rescue is the last resort of a lone survivor: without a majority a node applies nothing more, because
 it can't know which of its last entries are committed. But each of them may have been answered OK, so a
-rescue applies them all. A restore to a moment (``kvstore/state/past.py``) ends earlier.
+rescue applies them all. A restore to a moment (``kvstore/state/point_in_time.py``) ends earlier.
 
 The manager does this on its own machine, to a file. The nodes stay as they are.
 ``kvstore/state/state_file.py`` reads and writes the file.
@@ -16,9 +16,9 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from kvstore.state.payload import restamped
+from kvstore.state.entry_payload import restamped
 from kvstore.state.state_file import StateDb
-from kvstore.state.state_rows import StateHeader
+from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core.entries import Entry, EntryKind, decode_entries
 from raft.storage.disk import create, sync

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from typing import Final, Literal
 
 from kvstore.commands import registry
-from kvstore.commands.lines import LineScanner, split_line
+from kvstore.commands.text_protocol import LineScanner, split_line
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.parser import LINE_BYTES_MAX, HangUpError, Item, Parser
 from kvstore.protocol.resp import RequestScanner, scan_whole

@@ -24,7 +24,7 @@ from itertools import accumulate, chain, pairwise, repeat
 from typing import Final, NamedTuple
 
 from kvstore.protocol.arguments import DATABASES_MAX
-from kvstore.protocol.plain_runs import CRLF, SET_WORDS, PlainSets, plain_sets
+from kvstore.protocol.fast_path import CRLF, SET_WORDS, PlainSets, plain_sets
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import SESSION_WORDS
 from kvstore.version import ENVELOPES_LEVEL

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import Write
+from kvstore.state.entry_payload import Write
 from kvstore.state.transactions import encode_exec
 
 

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from kvstore.protocol.arguments import DATABASES
-from kvstore.state.client_places import decode_places, encode_places, with_newcomers
-from kvstore.state.payload import IN_DATABASE, Write, encode_batches, encode_payload, in_words
+from kvstore.state.entry_payload import IN_DATABASE, Write, encode_batches, encode_payload, in_words
+from kvstore.state.node_numbers import decode_places, encode_places, with_newcomers
 from kvstore.state.store import CLIENT_PLACES, DATABASES_AGREED, PROOFS_NEEDED, KeyValueStore
 from kvstore.version import CLIENT_PLACES_LEVEL, PROGRAM
 from raft.apply.cluster_clock import ClusterClock

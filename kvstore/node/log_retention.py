@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.service.service import Service
-from kvstore.state.past import Base
+from kvstore.state.point_in_time import Base
 from raft.storage.disk_health import DISK_WARNING_BYTES
 from raft.storage.log_archive import kept_stretches
 

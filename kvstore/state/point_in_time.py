@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.commands.registry import INTERNAL
-from kvstore.state.jobs import decode_answer
-from kvstore.state.payload import decode_payload, restamped, stamp_of
-from kvstore.state.rescue import apply_entry
+from kvstore.state.entry_payload import decode_payload, restamped, stamp_of
+from kvstore.state.forwarded_scripts import decode_answer
+from kvstore.state.log_replay import apply_entry
 from kvstore.state.snapshots import find_header, load_copy, read_header
-from kvstore.state.state_rows import StateDbError, StateHeader
+from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import decode_exec
 from raft.core.chunks import Parts

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvstore.protocol.replies import Argv
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 
 
 class Courier(NamedTuple):

@@ -11,7 +11,7 @@ value that is JSON stands in it as JSON, any other as text; bytes that are not U
 ...}``.
 
 No I/O. The line that comes in is split here, and the line that goes out is made here;
-``kvstore/commands/requests.py`` and ``kvstore/server/connection.py`` call it.
+``kvstore/commands/request_parser.py`` and ``kvstore/server/connection.py`` call it.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from kvstore.errors import (
     TooLargeError,
     WitnessError,
 )
+from kvstore.protocol.json_values import read_json
 from kvstore.protocol.parser import LINE_BYTES_MAX, Item, refuse_browser, skip_blanks, unescape
 from kvstore.protocol.replies import (
     Argv,
@@ -47,7 +48,6 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.protocol.request_checks import SESSION_WORDS
-from kvstore.protocol.values import read_json
 
 Fields = Mapping[str, object]
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from kvstore.data.engine.dirty_rows import Touched
-from kvstore.protocol.plain_runs import PlainSets
+from kvstore.protocol.fast_path import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 
 log = logging.getLogger(__name__)

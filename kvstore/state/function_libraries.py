@@ -19,7 +19,7 @@ from kvstore.data.rdb.serialization import Reader, write_string
 from kvstore.errors import BadRequestError, ProtocolError, TooLargeError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.resp import split_inline
-from kvstore.state.payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_words, encode_words
 
 # Each change writes all of them into the log.
 LIBRARIES_BYTES_MAX: Final = 8 * 1024 * 1024

@@ -46,7 +46,7 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.protocol.resp import ReplyParser, encode_reply
-from kvstore.state.payload import Once
+from kvstore.state.entry_payload import Once
 
 # Time since the last new write, after which a session ends. Its client then opens another one.
 SESSION_TTL_MS: Final = 3_600_000
