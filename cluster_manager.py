@@ -39,16 +39,16 @@ from rich.text import Text
 from kvstore.client.login import parse_addresses
 from kvstore.client.screen import ArgumentParser, escaped, print_error, print_text, steady
 from kvstore.manager.backups import verify
-from kvstore.manager.client_port import current_login, use_login
+from kvstore.manager.local_nodes import NODES_DEFAULT, Record
 from kvstore.manager.manager import BASE_PORT_DEFAULT, SERVER_SCRIPT, ClusterManager
-from kvstore.manager.nodes import NODES_DEFAULT, Record
-from kvstore.manager.operator import START_TIMEOUT_S, ClusterOperator
+from kvstore.manager.node_client import current_login, use_login
 from kvstore.manager.point_in_time import PastState
-from kvstore.manager.reports import ClusterBusyError, ManagerError, Report, silent
+from kvstore.manager.remote_cluster import START_TIMEOUT_S, ClusterOperator
 from kvstore.manager.status import ClusterStatus
-from kvstore.manager.table import picture
+from kvstore.manager.status_table import picture
 from kvstore.manual import MANUAL, HelpFormatter
 from kvstore.node.host import RECORD_NAME, open_standard_streams, others_files
+from kvstore.reporting import ClusterBusyError, ManagerError, Report, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.startup import explained

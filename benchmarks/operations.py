@@ -45,8 +45,8 @@ from benchmarks.writers import ClosedLoop, OpenLoop, Write, key, value
 from cluster_manager import ClusterManager, ManagerError, verify
 from kvstore.client import KVStoreClient
 from kvstore.errors import KVError
-from kvstore.manager.client_port import ask
-from kvstore.manager.nodes import Node
+from kvstore.manager.local_nodes import Node
+from kvstore.manager.node_client import ask
 from kvstore.protocol.resp import encode_request
 
 KEYS = 1_000_000

@@ -44,9 +44,9 @@ from benchmarks.workload import (
     percentile,
 )
 from cluster_manager import ClusterManager
-from kvstore.manager.client_port import ask
+from kvstore.manager.local_nodes import Node
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.nodes import Node
+from kvstore.manager.node_client import ask
 from kvstore.manager.ports import free_ports
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -40,7 +40,7 @@ from benchmarks.systems import (
 )
 from benchmarks.workload import LoadError, Workload
 from cluster_manager import ClusterManager, ManagerError
-from kvstore.manager.client_port import ask
+from kvstore.manager.node_client import ask
 from tests.chaos.classes import TROUBLED_SERVER
 from tests.chaos.links import OUTSIDE, Network, Weather
 from tests.crash_points.failpoint_server import DISK

@@ -16,7 +16,7 @@ import pytest
 from kvstore.client import client
 from kvstore.client import pool as client_nodes
 from kvstore.client.login import Login
-from kvstore.manager.client_port import use_login
+from kvstore.manager.node_client import use_login
 from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.fake_cluster import Pauses
 

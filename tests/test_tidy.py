@@ -307,7 +307,7 @@ def test_no_module_imports_pickle() -> None:
 
 # What they read with ``json.loads`` was written by this program, and lies in a file of its own.
 READS_OWN_JSON: Final = {
-    *("raft.storage.wal_format", "kvstore.manager.nodes", "kvstore.manager.processes"),
+    *("raft.storage.wal_format", "kvstore.manager.local_nodes", "kvstore.manager.processes"),
     "kvstore.client.loader",  # its position
     "kvstore.commands.text_protocol",  # the reply of a command of this process
 }

@@ -4,7 +4,7 @@ Rule 1: a known field is applied, or the line is refused with the cause.
 Rule 2: any other field is left out, with a note. That includes names such as ``ttl`` and ``db``, which may
 be the user's own data: their note names the field that would count.
 
-``kvstore/manager/transfer.py`` writes such lines, and shows their forms.
+``kvstore/manager/export.py`` writes such lines, and shows their forms.
 """
 
 from __future__ import annotations

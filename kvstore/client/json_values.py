@@ -7,7 +7,7 @@
 Bytes that are no text stand there as ``{"base64": "..."}``. An object can't have such names, nor one of
 them twice: then it is a list of pairs, ``[[name, value], ...]``.
 
-``kvstore/manager/transfer.py`` writes these fields, and ``kvstore/client/json_lines.py`` reads them.
+``kvstore/manager/export.py`` writes these fields, and ``kvstore/client/json_lines.py`` reads them.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.manager.client_port import ANSWER_BYTES_MAX, connect, parse_answer
-from kvstore.manager.reports import ManagerError, Report, counted
+from kvstore.manager.node_client import ANSWER_BYTES_MAX, connect, parse_answer
+from kvstore.reporting import ManagerError, Report, counted
 from kvstore.settings.address import Address
 from kvstore.state.log_replay import apply_log
 from kvstore.state.snapshots import verify_stream

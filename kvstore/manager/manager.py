@@ -29,16 +29,16 @@ from typing import Final
 import psutil
 
 from kvstore.manager import backups
-from kvstore.manager.client_port import ask
-from kvstore.manager.nodes import LocalNodes, Node
-from kvstore.manager.operator import POLL_S, START_TIMEOUT_S, WATCH_S, ClusterOperator, risk
+from kvstore.manager.local_nodes import LocalNodes, Node
+from kvstore.manager.node_client import ask
 from kvstore.manager.point_in_time import PastState
 from kvstore.manager.ports import is_free
 from kvstore.manager.processes import Processes, Restarts, Spawn, ending
-from kvstore.manager.reports import ClusterBusyError, ManagerError, Report, counted, silent
+from kvstore.manager.remote_cluster import POLL_S, START_TIMEOUT_S, WATCH_S, ClusterOperator, risk
 from kvstore.manager.status import ClusterStatus, MemberRow, survey
 from kvstore.node.host import RECORD_NAME, data_dir_at, logout_warning, port_user, root_warning
 from kvstore.node.unused_data import unused_data_in
+from kvstore.reporting import ClusterBusyError, ManagerError, Report, counted, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED, PEER_PORT_OFFSET
 

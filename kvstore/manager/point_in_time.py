@@ -24,13 +24,13 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.rdb.serialization import Content, in_order
 from kvstore.data.value_export import read_content
 from kvstore.errors import BadRequestError, KVError, TooLargeError
-from kvstore.manager.moments import moment_of, parse_moment, shown, unix_ms
-from kvstore.manager.past_queries import confirm, nodes_covering
-from kvstore.manager.redis_import import batches
-from kvstore.manager.reports import ManagerError, Report, counted, silent
-from kvstore.manager.table import duration
+from kvstore.manager.migration.redis_import import batches
+from kvstore.manager.recovery_queries import confirm, nodes_covering
+from kvstore.manager.status_table import duration
+from kvstore.manager.timestamps import moment_of, parse_moment, shown, unix_ms
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Reply
+from kvstore.reporting import ManagerError, Report, counted, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.state.log_replay import write_changed

@@ -21,12 +21,12 @@ from typing import Final
 import psutil
 
 from kvstore.client.login import Login
-from kvstore.manager.client_port import LoginError, ask, use_login
-from kvstore.manager.nodes import Node, environment, write_durably
+from kvstore.manager.local_nodes import Node, environment, write_durably
+from kvstore.manager.node_client import LoginError, ask, use_login
 from kvstore.manager.ports import is_free
-from kvstore.manager.reports import ManagerError, Report
 from kvstore.manager.status import NodeRow
 from kvstore.node.host import described
+from kvstore.reporting import ManagerError, Report
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
 

@@ -1,7 +1,7 @@
 """The status of a cluster, as seen from outside.
 
 ``STATUS`` tells how a node is, ``CLUSTER`` which other members there are. The primary of the
-highest term decides who belongs to the cluster and who votes. ``kvstore/manager/table.py`` shows the result
+highest term decides who belongs to the cluster and who votes. ``kvstore/manager/status_table.py`` shows the result
 to people.
 """
 
@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from kvstore import manual
-from kvstore.manager.client_port import LoginError, ask
-from kvstore.manager.reports import counted
+from kvstore.manager.node_client import LoginError, ask
+from kvstore.reporting import counted
 from kvstore.settings.address import Address
 
 _NO_PRIMARY: Final = "no primary is elected"

@@ -32,10 +32,10 @@ from kvstore.data.rdb.serialization import (
 )
 from kvstore.data.stream.ids import format_id
 from kvstore.errors import KVError
-from kvstore.manager.move_keys import Stored
+from kvstore.manager.migration.key_copy import Stored
+from kvstore.manager.migration.redis_connection import Redis, connect
 from kvstore.manager.ports import free_ports
-from kvstore.manager.redis_server import Redis, connect
-from kvstore.manager.reports import ManagerError
+from kvstore.reporting import ManagerError
 from tests.support.cluster import eventually
 
 ENDS_MS: Final = 4_102_444_800_000  # in the year 2100

@@ -16,8 +16,8 @@ import redis
 
 from kvstore.data.dump import decode_dump, encode_dump, with_trailer
 from kvstore.data.rdb.serialization import Content, ExpiringHashValue, for_redis_7, in_order
-from kvstore.manager.redis_server import Redis
-from kvstore.manager.reports import ManagerError
+from kvstore.manager.migration.redis_connection import Redis
+from kvstore.reporting import ManagerError
 from tests.dumps.make_dumps import (
     COMMANDS,
     ELSEWHERE,

@@ -10,7 +10,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.manager.reports import silent
+from kvstore.reporting import silent
 from tests.support.cluster import ANSWER_S, PATIENCE_S, SHORT_TIMERS, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]

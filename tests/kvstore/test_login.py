@@ -8,8 +8,8 @@ import traceback
 import pytest
 
 from kvstore.client.login import Login, parse_nodes
-from kvstore.manager.reports import ManagerError
-from kvstore.manager.transfer import take_over
+from kvstore.manager.export import take_over
+from kvstore.reporting import ManagerError
 from raft.transport.sockets import listen
 from tests.support.fake_cluster import closed_address
 

@@ -18,7 +18,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.feeds.blocking import pop_acks
-from kvstore.manager.nodes import LocalNodes
+from kvstore.manager.local_nodes import LocalNodes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import SocketTakenError, UnixSocket, listen_at

@@ -18,9 +18,9 @@ from kvstore import manual
 from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
 from kvstore.manager.ports import free_ports
-from kvstore.manager.reports import silent
-from kvstore.manager.table import verdict
+from kvstore.manager.status_table import verdict
 from kvstore.node.backup_schedule import is_chosen
+from kvstore.reporting import silent
 from kvstore.settings.config import EXIT_CONFIG, ConfigError
 from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity, Member

@@ -27,8 +27,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from cluster_manager import main
 from kvstore import manager
 from kvstore.client.login import Login
-from kvstore.manager import certificates, client_port
-from kvstore.manager.reports import ManagerError
+from kvstore.manager import certificates, node_client
+from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from raft.transport.tls import Certificates, TlsFiles, TlsSocket
 
@@ -226,15 +226,15 @@ def test_status_when_the_node_waits_for_its_cluster_then_says_why_it_speaks_no_t
     """The first of three machines, asked as the page says."""
     certificates.make(tmp_path, [], lambda _: None)
     monkeypatch.setenv("KV_TLS_CA", str(tmp_path / "ca.pem"))
-    monkeypatch.setattr(client_port, "_login", Login.from_environment())
+    monkeypatch.setattr(node_client, "_login", Login.from_environment())
     with socket.create_server(("127.0.0.1", 0)) as waiting, ThreadPoolExecutor(1) as pool:
-        asked = pool.submit(client_port.ask, waiting.getsockname(), "STATUS")
+        asked = pool.submit(node_client.ask, waiting.getsockname(), "STATUS")
         caller, _ = waiting.accept()
         with caller:
             caller.recv(1)
             caller.sendall(b"-CLUSTERDOWN node1 has not joined a cluster yet\r\n")
             with pytest.raises(
-                client_port.LoginError, match=r"waiting for its cluster. Its log says why$"
+                node_client.LoginError, match=r"waiting for its cluster. Its log says why$"
             ):
                 asked.result()
 
@@ -245,13 +245,13 @@ def test_status_when_the_certificate_is_for_another_address_then_says_how_to_mak
     """As of a machine that has moved."""
     certificates.make(tmp_path, ["10.0.0.1"], lambda _: None)
     monkeypatch.setenv("KV_TLS_CA", str(tmp_path / "ca.pem"))
-    monkeypatch.setattr(client_port, "_login", Login.from_environment())
+    monkeypatch.setattr(node_client, "_login", Login.from_environment())
     with socket.create_server(("127.0.0.2", 0)) as moved, ThreadPoolExecutor(1) as pool:
-        asked = pool.submit(client_port.ask, Address(*moved.getsockname()), "STATUS")
+        asked = pool.submit(node_client.ask, Address(*moved.getsockname()), "STATUS")
         caller, _ = moved.accept()
         server = TlsSocket(caller, Certificates(files(tmp_path)).for_callers())
         with closing(server):
             with suppress(OSError):
                 server.shake_hands(30.0)
-            with pytest.raises(client_port.LoginError, match=r"--hosts 127\.0\.0\.2$"):
+            with pytest.raises(node_client.LoginError, match=r"--hosts 127\.0\.0\.2$"):
                 asked.result()

@@ -9,13 +9,13 @@ import pytest
 
 from kvstore.client.login import Login
 from kvstore.errors import BadRequestError
-from kvstore.manager import import_source, redis_server, redis_shards
-from kvstore.manager.import_record import ImportRecord
-from kvstore.manager.import_source import ImportSource
-from kvstore.manager.redis_import import LeftOut
-from kvstore.manager.redis_server import digest_of, read_dump
-from kvstore.manager.reports import ManagerError
+from kvstore.manager.migration import import_source, redis_connection, redis_shards
+from kvstore.manager.migration.import_record import ImportRecord
+from kvstore.manager.migration.import_source import ImportSource
+from kvstore.manager.migration.redis_connection import digest_of, read_dump
+from kvstore.manager.migration.redis_import import LeftOut
 from kvstore.protocol.replies import Reply
+from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from kvstore.shards import SLOTS
 
@@ -166,10 +166,10 @@ def test_server_is_a_sentinel_then_its_masters_are_named(monkeypatch: pytest.Mon
         return iter([[[b"name", b"main", b"ip", b"10.0.0.1", b"port", b"6379"]]])
 
     link: Any = type("Link", (), {"close": lambda self: None})
-    monkeypatch.setattr(redis_server, "NodeConnection", lambda *words: link())
-    monkeypatch.setattr(redis_server.Redis, "ask_all", answer)
+    monkeypatch.setattr(redis_connection, "NodeConnection", lambda *words: link())
+    monkeypatch.setattr(redis_connection.Redis, "ask_all", answer)
     with pytest.raises(ManagerError, match=r"is a Sentinel.*name its master, 10\.0\.0\.1:6379"):
-        redis_server.connect("redis://127.0.0.1:26379", "")
+        redis_connection.connect("redis://127.0.0.1:26379", "")
 
 
 def test_record_when_a_shard_has_another_process_then_it_does_not_know_it(tmp_path: Any) -> None:

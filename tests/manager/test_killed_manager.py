@@ -22,10 +22,10 @@ import psutil
 import pytest
 
 from cluster_manager import ClusterManager, ManagerError
-from kvstore.manager import manager, nodes, processes
-from kvstore.manager.nodes import LocalNodes, NodeRecord, Record
-from kvstore.manager.reports import silent
+from kvstore.manager import local_nodes, manager, processes
+from kvstore.manager.local_nodes import LocalNodes, NodeRecord, Record
 from kvstore.node.host import is_being_restored
+from kvstore.reporting import silent
 from kvstore.settings import parsing
 from kvstore.state.store import KeyValueStore
 from tests.support.states import flush, open_db, snapshot, write_lines
@@ -112,7 +112,7 @@ def killed_at(step: int) -> Iterator[None]:
         for name in ("rename", "replace", "mkdir", "rmdir", "unlink"):
             patch.setattr(os, name, mortal(getattr(os, name)))
         patch.setattr(os, "fsync", mortal(lambda fd: None))  # nothing here loses its power
-        patch.setattr(nodes, "sync_directory", mortal(lambda directory: None))
+        patch.setattr(local_nodes, "sync_directory", mortal(lambda directory: None))
         yield
 
 

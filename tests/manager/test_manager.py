@@ -20,7 +20,7 @@ import pytest
 
 from cluster_manager import ClusterBusyError, ManagerError, main
 from kvstore.manager import processes
-from kvstore.manager.client_port import parse_answer
+from kvstore.manager.node_client import parse_answer
 from kvstore.manager.ports import free_ports
 from kvstore.manager.processes import start_of
 from kvstore.manager.status import summarize

@@ -13,7 +13,7 @@ import threading
 import pytest
 
 from cluster_manager import ManagerError
-from kvstore.manager.client_port import ask
+from kvstore.manager.node_client import ask
 from tests.manager.managed import Cluster, Patience, command, eventually, run
 from tests.support.cluster import PATIENCE_S
 

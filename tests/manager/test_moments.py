@@ -8,7 +8,7 @@ from datetime import datetime
 
 import pytest
 
-from kvstore.manager.moments import parse_moment, shown, unix_ms
+from kvstore.manager.timestamps import parse_moment, shown, unix_ms
 
 
 @pytest.fixture(autouse=True)

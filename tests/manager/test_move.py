@@ -21,12 +21,12 @@ from redis.exceptions import MovedError
 from kvstore.data.dump import encode_dump, with_trailer
 from kvstore.data.rdb.serialization import ExpiringHashValue, RdbError, SetValue
 from kvstore.errors import MovedAwayError
-from kvstore.manager import move
-from kvstore.manager.move_check import Findings, wrong_host
-from kvstore.manager.move_keys import NO_KEY, Stored
-from kvstore.manager.move_target import Target
+from kvstore.manager.migration import migrate
+from kvstore.manager.migration.key_copy import NO_KEY, Stored
+from kvstore.manager.migration.preflight import Findings, wrong_host
+from kvstore.manager.migration.target_store import Target
 from kvstore.manager.ports import free_ports
-from kvstore.manager.reports import ManagerError
+from kvstore.reporting import ManagerError
 from kvstore.shards import SLOTS
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
@@ -73,10 +73,10 @@ def test_move_when_changes_never_fit_into_a_stop_then_writes_do_not_stop(
     source = mock.Mock()
     source.changed.return_value = {b"large"}
     source.read.return_value = []
-    monkeypatch.setattr(move, "SHORT_S", 0.0)  # nothing is as short
+    monkeypatch.setattr(migrate, "SHORT_S", 0.0)  # nothing is as short
 
     with pytest.raises(ManagerError, match="too many writes"):
-        move._Move(source, mock.Mock(), 1, mock.Mock())._switch([])
+        migrate._Move(source, mock.Mock(), 1, mock.Mock())._switch([])
 
     source.ask.assert_not_called()
 
@@ -88,7 +88,7 @@ def steps() -> list[object]:
 
 
 @pytest.fixture
-def settled_move(steps: list[object]) -> move._Move:
+def settled_move(steps: list[object]) -> migrate._Move:
     """Two keys have changed since the comparison."""
     source, target = mock.Mock(), mock.Mock(shards=[])
     source.changed.side_effect = chain([{b"a", b"b"}], repeat(set()))
@@ -98,11 +98,11 @@ def settled_move(steps: list[object]) -> move._Move:
     target.write.side_effect = lambda keys: steps.append(len(keys))
     target.unlike.return_value = set()
     target.processes.return_value = []
-    return move._Move(source, target, 2, mock.Mock())
+    return migrate._Move(source, target, 2, mock.Mock())
 
 
 def test_move_when_many_keys_have_changed_then_they_are_brought_before_writes_stop(
-    settled_move: move._Move, steps: list[object]
+    settled_move: migrate._Move, steps: list[object]
 ) -> None:
     """Else the stop would be over before all are there, and in vain."""
     settled_move._switch([])
@@ -111,10 +111,10 @@ def test_move_when_many_keys_have_changed_then_they_are_brought_before_writes_st
 
 
 def test_move_when_no_replica_has_the_last_writes_then_it_does_not_switch_yet(
-    settled_move: move._Move, steps: list[object], monkeypatch: pytest.MonkeyPatch
+    settled_move: migrate._Move, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would be lost if the target's master died now."""
-    monkeypatch.setattr(move, "STOP_MS", 0)  # it has waited for so long
+    monkeypatch.setattr(migrate, "STOP_MS", 0)  # it has waited for so long
     is_replicated = mock.Mock(side_effect=[False, True])
     monkeypatch.setattr(settled_move._target, "is_replicated", is_replicated)
 
@@ -124,7 +124,7 @@ def test_move_when_no_replica_has_the_last_writes_then_it_does_not_switch_yet(
 
 
 def test_move_when_something_fails_after_the_switch_then_no_key_is_written_again(
-    settled_move: move._Move, steps: list[object], monkeypatch: pytest.MonkeyPatch
+    settled_move: migrate._Move, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Programs write to the target by then."""
     for store in (settled_move._source, settled_move._target):
@@ -137,16 +137,16 @@ def test_move_when_something_fails_after_the_switch_then_no_key_is_written_again
 
 
 def test_move_when_nothing_can_be_printed_then_that_changes_nothing(
-    steps: list[object], settled_move: move._Move, monkeypatch: pytest.MonkeyPatch
+    steps: list[object], settled_move: migrate._Move, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, target = settled_move._source, settled_move._target
     for store in (source, target):
         monkeypatch.setattr(store, "pages", list)
     monkeypatch.setattr(source, "about", lambda: FRESH)
-    monkeypatch.setattr(move, "Target", lambda url: target)
-    monkeypatch.setattr(move, "look", lambda *stores: Findings([], ["a note"]))
+    monkeypatch.setattr(migrate, "Target", lambda url: target)
+    monkeypatch.setattr(migrate, "look", lambda *stores: Findings([], ["a note"]))
 
-    move.move("", source, mock.Mock(side_effect=OSError("No space left on device")))
+    migrate.move("", source, mock.Mock(side_effect=OSError("No space left on device")))
 
     assert steps == [2, "STOP", "DUMP", "FINISH"]
 
@@ -334,15 +334,15 @@ def test_move_when_a_shard_has_forgotten_all_then_its_keys_come_again(
     """As one without a replica that was restarted. It is noticed even after the comparison."""
     keys = {f"key {number}": b"%d" % number for number in range(100)}
     here.mset(keys)
-    switch = move._Move._switch
+    switch = migrate._Move._switch
 
-    def restart_and_switch(this: move._Move, processes: Collection[str]) -> None:
+    def restart_and_switch(this: migrate._Move, processes: Collection[str]) -> None:
         monkeypatch.undo()
         with suppress(redis.ConnectionError):
             target.get_node_from_key("key 1").redis_connection.execute_command("DEBUG", "RESTART")
         switch(this, processes)
 
-    monkeypatch.setattr(move._Move, "_switch", restart_and_switch)
+    monkeypatch.setattr(migrate._Move, "_switch", restart_and_switch)
     said = run(nodes, target)
     assert "compared again, as" in said and "Writes stopped for" in said
     assert {key: target.get(key) for key in names(target)} == keys
@@ -379,14 +379,14 @@ def test_move_when_another_one_is_under_way_then_it_is_refused(
     """The slower one would write old values over new ones in the target."""
     here.set("k", 1)
     said: list[str] = []
-    copy = move._Move.run
+    copy = migrate._Move.run
 
-    def begin_again_and_copy(this: move._Move) -> None:
+    def begin_again_and_copy(this: migrate._Move) -> None:
         if not said:
             said.append(run(nodes, target))
         copy(this)
 
-    monkeypatch.setattr(move._Move, "run", begin_again_and_copy)
+    monkeypatch.setattr(migrate._Move, "run", begin_again_and_copy)
     assert "Writes stopped for" in run(nodes, target)
     assert "another move to" in said[0] and "is under way, from 127.0.0.1:" in said[0]
 
@@ -402,7 +402,7 @@ def test_move_when_it_was_interrupted_then_writes_go_on_and_the_next_one_ends_it
     here.mset({"a": 1, "b": 1, "c": 1})
     copy = mock.Mock(side_effect=[None, KeyboardInterrupt])  # before writes stop, and after
     with monkeypatch.context() as patch:
-        patch.setattr(move._Move, "_copy", copy)
+        patch.setattr(migrate._Move, "_copy", copy)
         with pytest.raises(KeyboardInterrupt):
             run(nodes, target)
     here.delete("a")

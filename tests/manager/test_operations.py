@@ -18,10 +18,10 @@ import pytest
 
 from cluster_manager import ClusterManager, ManagerError, verify
 from kvstore.client import KVStoreClient
-from kvstore.manager.client_port import ask
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.operator import ClusterOperator
+from kvstore.manager.node_client import ask
 from kvstore.manager.ports import free_ports
+from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from tests.support.cluster import ENDLESS_TIMERS, PATIENCE_S, SHORT_TIMERS, Cluster, eventually
 

@@ -15,11 +15,11 @@ import pytest
 
 from cluster_manager import ClusterManager, main
 from kvstore.client import KVStoreClient
-from kvstore.manager import past_queries
-from kvstore.manager.moments import shown
-from kvstore.manager.nodes import LocalNodes
+from kvstore.manager import recovery_queries
+from kvstore.manager.local_nodes import LocalNodes
 from kvstore.manager.point_in_time import PastState
-from kvstore.manager.reports import ManagerError, silent
+from kvstore.manager.timestamps import shown
+from kvstore.reporting import ManagerError, silent
 from kvstore.state.snapshots import load_copy
 from tests.kvstore.test_past import write_backup
 from tests.support.cluster import SHORT_TIMERS, Cluster
@@ -219,8 +219,8 @@ def test_restore_when_one_log_is_at_hand_then_it_must_match_the_primarys(
     outcome: str,
 ) -> None:
     write_member(tmp_path, "a", entries(1, 30))
-    monkeypatch.setattr(past_queries, "_last_committed_entry", lambda *_: ("b", term, index))
-    monkeypatch.setattr(past_queries, "CATCH_UP_S", 0)
+    monkeypatch.setattr(recovery_queries, "_last_committed_entry", lambda *_: ("b", term, index))
+    monkeypatch.setattr(recovery_queries, "CATCH_UP_S", 0)
     path = tmp_path / "then.kv"
 
     status = restore("--at", shown(second(40)), "--from", tmp_path / "a", "--to", path)
@@ -236,7 +236,9 @@ def test_restore_when_all_nodes_are_dead_then_names_the_latest_moment_that_works
     write_member(tmp_path, "a", entries(1, 30))
     write_backup(tmp_path, 25)
     (tmp_path / "backups" / "kv-25-c.backup").rename(tmp_path / "a" / "state.db")
-    monkeypatch.setattr(past_queries, "_status", Mock(side_effect=ManagerError("no node answers")))
+    monkeypatch.setattr(
+        recovery_queries, "_status", Mock(side_effect=ManagerError("no node answers"))
+    )
     files = "--from", tmp_path / "a", "--to", tmp_path / "then.kv"
 
     assert restore("--at", shown(second(at)), *files) == 1

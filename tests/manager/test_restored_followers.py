@@ -14,7 +14,7 @@ import pytest
 from kvstore.client import Changes, KVStoreClient
 from kvstore.errors import ChangesGoneError
 from kvstore.manager.point_in_time import PastState
-from kvstore.manager.reports import silent
+from kvstore.reporting import silent
 from tests.differential.servers import redis_server
 from tests.kvstore.test_redis_replica import connect, contents
 from tests.support.clocked_server import CLOCKED_SERVER, clock_file

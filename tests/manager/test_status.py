@@ -10,9 +10,9 @@ from rich.console import Console
 
 from cluster_manager import main
 from kvstore import manual
-from kvstore.manager.operator import ClusterOperator, risk
+from kvstore.manager.remote_cluster import ClusterOperator, risk
 from kvstore.manager.status import ClusterStatus, MemberRow, NodeRow, find_primary, summarize
-from kvstore.manager.table import picture, verdict
+from kvstore.manager.status_table import picture, verdict
 
 COLUMNS = 80
 

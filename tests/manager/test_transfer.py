@@ -24,10 +24,10 @@ from kvstore.client.loader import load
 from kvstore.client.login import Login
 from kvstore.data.dump import decode_dump, encode_dump
 from kvstore.data.rdb.serialization import Content, ExpiringHashValue, in_order
-from kvstore.manager import redis_import, redis_server
-from kvstore.manager.import_record import ImportRecord
+from kvstore.manager.migration import redis_connection, redis_import
+from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.manager.ports import free_ports
-from kvstore.manager.reports import ManagerError
+from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from raft.util.json_input import DEPTH_MAX
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
@@ -432,11 +432,13 @@ def test_import_when_a_value_takes_long_to_come_then_that_is_no_time_out(
     source.set("large", b"x" * (8 << 20))
     port = source.connection_pool.connection_kwargs["port"]
     hours = itertools.count(10**9, 3600)
-    with closing(redis_server.Redis(Address("127.0.0.1", port), Login(password=PASSWORD))) as link:
+    with closing(
+        redis_connection.Redis(Address("127.0.0.1", port), Login(password=PASSWORD))
+    ) as link:
         clock = SimpleNamespace(monotonic=lambda: next(hours))
         monkeypatch.setattr(client_nodes, "time", clock)
         found = link.read([b"large"])[b"large"]
-    assert isinstance(found, redis_server.Found) and len(found.content) == 8 << 20
+    assert isinstance(found, redis_connection.Found) and len(found.content) == 8 << 20
 
 
 def test_import_when_redis_was_emptied_then_nothing_is_deleted_here(

@@ -11,8 +11,8 @@ from rich.text import Text
 
 from kvstore import manual
 from kvstore.client.screen import escaped, escaped_line
-from kvstore.manager.moments import moment_of
 from kvstore.manager.status import NOT_JOINED, ClusterStatus, NodeRow
+from kvstore.manager.timestamps import moment_of
 
 _GOOD: Final = "green"
 _DOUBTFUL: Final = "yellow"

@@ -8,9 +8,9 @@ from typing import Any, Final, NamedTuple, cast
 from kvstore import manual
 from kvstore.client.pool import json_object
 from kvstore.errors import KVError
-from kvstore.manager.move_source import Source
-from kvstore.manager.move_target import Target
-from kvstore.manager.reports import counted
+from kvstore.manager.migration.source_cluster import Source
+from kvstore.manager.migration.target_store import Target
+from kvstore.reporting import counted
 
 OLDEST_VERSION: Final = (7, 0)  # whose dumps are like ours
 

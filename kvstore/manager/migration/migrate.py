@@ -20,12 +20,12 @@ from typing import Final, cast
 
 from kvstore.client.screen import steady
 from kvstore.errors import KVError, MismatchError
-from kvstore.manager.move_check import look, other_databases
-from kvstore.manager.move_keys import Stored, shown
-from kvstore.manager.move_source import CompareAgainError, Source
-from kvstore.manager.move_target import MARK, Target
-from kvstore.manager.redis_import import bar
-from kvstore.manager.reports import ManagerError, Report, counted
+from kvstore.manager.migration.key_copy import Stored, shown
+from kvstore.manager.migration.preflight import look, other_databases
+from kvstore.manager.migration.redis_import import bar
+from kvstore.manager.migration.source_cluster import CompareAgainError, Source
+from kvstore.manager.migration.target_store import MARK, Target
+from kvstore.reporting import ManagerError, Report, counted
 
 STOP_MS: Final = 1000
 SHORT_S: Final = 0.25  # what has changed in the meantime can be brought while writes stop

@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvstore.manager.client_port import ask
-from kvstore.manager.reports import ManagerError
+from kvstore.manager.node_client import ask
 from kvstore.manager.status import ClusterStatus, look_at_all, survey
+from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from kvstore.state.point_in_time import Past
 

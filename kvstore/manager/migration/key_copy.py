@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, cast
 
 from kvstore.client.set_requests import Request
 from kvstore.data.rdb.serialization import ExpiringHashValue, ForeignTypeError, Reader, read_value
-from kvstore.manager.redis_server import digest_of
+from kvstore.manager.migration.redis_connection import digest_of
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 

@@ -14,14 +14,15 @@ from pathlib import Path
 from typing import Final
 
 from kvstore import manual
-from kvstore.manager import backups, move, point_in_time, transfer
-from kvstore.manager.client_port import RefusedError, ask, current_login
-from kvstore.manager.move_source import Source
-from kvstore.manager.nodes import Node
+from kvstore.manager import backups, export, point_in_time
+from kvstore.manager.local_nodes import Node
+from kvstore.manager.migration import migrate
+from kvstore.manager.migration.source_cluster import Source
+from kvstore.manager.node_client import RefusedError, ask, current_login
 from kvstore.manager.point_in_time import PastState
-from kvstore.manager.reports import ManagerError, Report, counted, silent
 from kvstore.manager.status import ClusterStatus, look_at_all, survey
-from kvstore.manager.table import verdict
+from kvstore.manager.status_table import verdict
+from kvstore.reporting import ManagerError, Report, counted, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 
@@ -297,7 +298,7 @@ class ClusterOperator:
         """Write all data as lines of JSON."""
         status = self._need_primary()
         assert status.primary is not None
-        found = transfer.export(status.row(status.primary).address, path, progress)
+        found = export.export(status.row(status.primary).address, path, progress)
         report(f"{path} holds {found}.")
 
     @property
@@ -321,15 +322,15 @@ class ClusterOperator:
     def take_over(self, source: str, report: Report = print, *, force: bool = False) -> None:
         """Copy the strings of a running Redis, which the URL ``source`` names, or a file of lines."""
         nodes = [row.address for row in self._need_primary().with_data]
-        transfer.take_over(source, nodes, current_login(), report, force=force)
+        export.take_over(source, nodes, current_login(), report, force=force)
 
     def move(self, target: str, report: Report = print, *, only_look: bool = False) -> None:
         """Bring all keys to the store that the URL names, and let programs go on there."""
-        move.move(target, self._source(), report, only_look=only_look)
+        migrate.move(target, self._source(), report, only_look=only_look)
 
     def move_back(self, target: str, report: Report = print) -> None:
         """Serve the keys here again, if nothing was written there."""
-        move.move_back(target, self._source(), report)
+        migrate.move_back(target, self._source(), report)
 
     def _source(self) -> Source:
         """All nodes with data that answer. Raises ManagerError if there is no primary."""

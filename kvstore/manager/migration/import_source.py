@@ -11,11 +11,11 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, cast
 
 from kvstore.errors import KVError
-from kvstore.manager.redis_server import KeyReader, Redis, connect
-from kvstore.manager.redis_shards import Shards, is_passing
-from kvstore.manager.reports import ManagerError, Report, counted
+from kvstore.manager.migration.redis_connection import KeyReader, Redis, connect
+from kvstore.manager.migration.redis_shards import Shards, is_passing
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
+from kvstore.reporting import ManagerError, Report, counted
 from kvstore.settings.address import Address
 from kvstore.shards import Shard
 

@@ -5,7 +5,7 @@ version under which the last import left it, or has expired since; one that was 
 if there is none here. For a collection its content and its end take the place of the version.
 Rule 2: a key that can't be brought is named, and the others come all the same.
 Rule 3: an import may end at any moment. The next one finds in its record what was done, and what
-may have been (``kvstore/manager/import_record.py``).
+may have been (``kvstore/manager/migration/import_record.py``).
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ from kvstore.errors import (
     MismatchError,
     TooLargeError,
 )
-from kvstore.manager.import_record import Brought, ImportRecord
-from kvstore.manager.import_source import ImportSource
-from kvstore.manager.redis_server import Found, digest_of, read_dump
-from kvstore.manager.reports import ManagerError, Report, counted
+from kvstore.manager.migration.import_record import Brought, ImportRecord
+from kvstore.manager.migration.import_source import ImportSource
+from kvstore.manager.migration.redis_connection import Found, digest_of, read_dump
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
+from kvstore.reporting import ManagerError, Report, counted
 from kvstore.settings.address import Address
 from raft.core.entries import DATA_BYTES_MAX
 from raft.storage.disk import create

@@ -15,9 +15,9 @@ from typing import Final, cast
 
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, BusyError, KVError, NoPrimaryError, NotPrimaryError
-from kvstore.manager.redis_server import Redis
-from kvstore.manager.reports import ManagerError
+from kvstore.manager.migration.redis_connection import Redis
 from kvstore.protocol.replies import Reply
+from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from kvstore.shards import SLOTS, Shard, ShardNode, parse_shards
 

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
 from kvstore.client.login import LOGIN_VARIABLES, Login
-from kvstore.manager.client_port import use_login
+from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import free_ports, is_free
-from kvstore.manager.reports import ClusterBusyError, ManagerError, counted
 from kvstore.node.host import RECORD_NAME
+from kvstore.reporting import ClusterBusyError, ManagerError, counted
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.settings.parsing import merged_flags, parse_settings

@@ -1,6 +1,6 @@
 """The store that gets all keys: a Redis or Valkey Cluster, or a single server.
 
-Each request may be done twice: see ``kvstore/manager/redis_shards.py``.
+Each request may be done twice: see ``kvstore/manager/migration/redis_shards.py``.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Final, cast
 
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import KVError, NoPrimaryError
-from kvstore.manager.move_keys import Stored, shown
-from kvstore.manager.redis_server import Redis, connect
-from kvstore.manager.redis_shards import Shards, address_of
-from kvstore.manager.reports import ManagerError
+from kvstore.manager.migration.key_copy import Stored, shown
+from kvstore.manager.migration.redis_connection import Redis, connect
+from kvstore.manager.migration.redis_shards import Shards, address_of
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
+from kvstore.reporting import ManagerError
 
 REPLICA_PATIENCE_S: Final = 600.0  # it may have to load all keys
 MARK: Final = b"kv-store:move"  # a key in the target as long as keys come

@@ -26,9 +26,10 @@ from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
 from kvstore.data.value_export import read_content
 from kvstore.errors import KVError
-from kvstore.manager import backups, redis_import
-from kvstore.manager.reports import ManagerError, Report, counted
+from kvstore.manager import backups
+from kvstore.manager.migration import redis_import
 from kvstore.protocol.json_values import read_json
+from kvstore.reporting import ManagerError, Report, counted
 from kvstore.settings.address import Address
 from kvstore.state.snapshots import load_copy
 from raft.storage.disk import create, sync, sync_directory
@@ -111,7 +112,7 @@ def take_over(
 ) -> None:
     """Bring in the keys of the running Redis that a URL names, of its ``dump.rdb``, or a file of lines.
 
-    See ``kvstore/manager/redis_import.py`` for ``force``. It also takes a dump that is older than the log
+    See ``kvstore/manager/migration/redis_import.py`` for ``force``. It also takes a dump that is older than the log
     beside it. Raises ManagerError, also if something was left
     out.
     """

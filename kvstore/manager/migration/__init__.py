@@ -1,0 +1,1 @@
+"""Importing data from Redis, and migrating it to another store."""
