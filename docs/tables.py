@@ -63,7 +63,7 @@ _PURPOSES: Final = {
     "tests/differential/chosen.txt": "Requests that chance does not find",
     "tests/differential/redis.jsonl.xz": "The answers of Redis 7.0.15",
     "tests/dumps/*.rdb.xz": "A file that this version has written",
-    "tests/kvstore/waiting.txt": "Stories about clients that wait for an element",
+    "tests/kvstore/feeds/blocking/blocking_cases.txt": "Stories about clients that wait for an element",
     "tests/libraries/package.json": "The libraries for Node.js",
     "tests/raft/scenarios/*.txt": "A story about Raft, with its trace",
     "tests/offered/*.log.xz": "The log of this commit's program, with the state after each entry",

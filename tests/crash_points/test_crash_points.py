@@ -298,7 +298,7 @@ def test_points_when_state_db_gets_a_new_step_then_a_test_dies_there() -> None:
         "create-renamed",
         "snapshot-copied",
         "fold-synced",
-    }  # tests/kvstore/test_state_file.py
+    }  # tests/kvstore/state/test_state_file.py
     assert steps - LISTED == elsewhere
 
 

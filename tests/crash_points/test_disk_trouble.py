@@ -1,7 +1,7 @@
 """Nodes whose disk is full, read-only or fails, and whose memory runs out.
 
 The disks are small ones in memory, mounted over a node's data directory. That needs root; otherwise
-these tests are skipped. ``tests/raft/test_node_disk.py`` has who leads then, and what is refused.
+these tests are skipped. ``tests/raft/driver/test_disk_faults.py`` has who leads then, and what is refused.
 """
 
 from __future__ import annotations

@@ -80,8 +80,8 @@ from raft.transport.frames import (
 )
 from raft.transport.tls import Certificates, TlsSocket
 from tests.fuzzing.mutations import mutated
-from tests.kvstore.test_resp import replies_of
-from tests.kvstore.test_server import Baseline, exchange, receive_all
+from tests.kvstore.protocol.test_resp import replies_of
+from tests.kvstore.server.test_server import Baseline, exchange, receive_all
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.log_files import (
     IDENTITY,
@@ -92,7 +92,7 @@ from tests.raft.support.log_files import (
     segments,
     write_log,
 )
-from tests.raft.test_frames import CLUSTER, MESSAGES, A, B, C, decode, decoder
+from tests.raft.transport.test_frames import CLUSTER, MESSAGES, A, B, C, decode, decoder
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.prompt_node import agree_on
 from tests.support.rdb_values import VALUES

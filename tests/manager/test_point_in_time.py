@@ -21,7 +21,7 @@ from kvstore.manager.point_in_time import PastState
 from kvstore.manager.timestamps import shown
 from kvstore.reporting import ManagerError, silent
 from kvstore.state.snapshots import load_copy
-from tests.kvstore.test_past import write_backup
+from tests.kvstore.state.test_point_in_time import write_backup
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.left_members import AHEAD_MS, entries, second, write_member
 

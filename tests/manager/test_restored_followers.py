@@ -16,7 +16,7 @@ from kvstore.errors import ChangesGoneError
 from kvstore.manager.point_in_time import PastState
 from kvstore.reporting import silent
 from tests.differential.servers import redis_server
-from tests.kvstore.test_redis_replica import connect, contents
+from tests.kvstore.feeds.psync.test_real_replica import connect, contents
 from tests.support.clocked_server import CLOCKED_SERVER, clock_file
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 

@@ -42,7 +42,7 @@ MUTANTS: Final = (
         "kvstore/state/point_in_time.py",
         "                if moment_ms > self._unix_ms:\n",
         "                if moment_ms >= self._unix_ms:\n",
-        "tests/kvstore/test_past.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_moment",
+        "tests/kvstore/state/test_point_in_time.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_moment",
     ),
     Mutant(
         "restore-ends-at-a-gap",
@@ -50,7 +50,7 @@ MUTANTS: Final = (
         "kvstore/state/point_in_time.py",
         "        if store.applied_index < self._past.logs[0].last[1]:\n",
         "        if not store.applied_index:\n",
-        "tests/kvstore/test_past.py::test_replay_when_entries_are_missing_before_the_moment_then_refuses",
+        "tests/kvstore/state/test_point_in_time.py::test_replay_when_entries_are_missing_before_the_moment_then_refuses",
     ),
     Mutant(
         "restore-trusts-one-node",
@@ -58,7 +58,7 @@ MUTANTS: Final = (
         "kvstore/state/point_in_time.py",
         "        if index > self._past.committed_index and not self._has_quorum(header):\n",
         "        if index < 0:\n",
-        "tests/kvstore/test_past.py::test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts",
+        "tests/kvstore/state/test_point_in_time.py::test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts",
     ),
     Mutant(
         "gap-filled-with-replaced-entries",
@@ -66,7 +66,7 @@ MUTANTS: Final = (
         "kvstore/state/point_in_time.py",
         "committed(its[other], saved_index[other])",
         "its[other]",
-        "tests/kvstore/test_past.py::"
+        "tests/kvstore/state/test_point_in_time.py::"
         "test_state_when_a_gap_can_only_be_filled_with_what_others_replaced_then_refuses",
     ),
     Mutant(
@@ -75,7 +75,7 @@ MUTANTS: Final = (
         "raft/storage/wal.py",
         "*self._index.span(number))",
         "segment.first_index, self.last_index)",
-        "tests/raft/test_kept_log.py::"
+        "tests/raft/storage/test_log_archive.py::"
         "test_entries_when_what_had_replaced_some_is_gone_then_these_do_not_come_back",
     ),
     # ---- A witness ----
@@ -85,7 +85,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)\n",
         "        up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)\n        up_to_date |= self.is_witness\n",
-        "tests/raft/test_witness.py::test_witness_votes_only_for_a_log_as_good_as_its_own",
+        "tests/raft/core/test_witness.py::test_witness_votes_only_for_a_log_as_good_as_its_own",
         seed=3,
     ),
     Mutant(
@@ -94,7 +94,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            elif self.may_campaign:\n",
         "            elif self.may_campaign and not self.is_witness:\n",
-        "tests/raft/test_witness.py::test_witness_hands_over_as_soon_as_one_has_its_log",
+        "tests/raft/core/test_witness.py::test_witness_hands_over_as_soon_as_one_has_its_log",
         seed=11,
     ),
     Mutant(
@@ -111,7 +111,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return self.role is Role.LEADER and not self.is_witness\n",
         "        return self.role is Role.LEADER\n",
-        "tests/raft/test_witness.py::test_witness_that_leads_takes_no_write_no_read_and_no_change",
+        "tests/raft/core/test_witness.py::test_witness_that_leads_takes_no_write_no_read_and_no_change",
         seed=7,
     ),
     Mutant(
@@ -120,7 +120,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if not able or self.now_ticks",
         "        if not able or self.log.commit_index < last_index or self.now_ticks",
-        "tests/raft/test_witness.py::test_witness_hands_over_although_nothing_is_committed",
+        "tests/raft/core/test_witness.py::test_witness_hands_over_although_nothing_is_committed",
     ),
     Mutant(
         "witness-asks-only-one",
@@ -128,7 +128,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        progress[chosen].asked_ticks = self.now_ticks\n",
         "",
-        "tests/raft/test_witness.py::test_witness_asks_the_others_in_turn_if_none_takes_over",
+        "tests/raft/core/test_witness.py::test_witness_asks_the_others_in_turn_if_none_takes_over",
     ),
     Mutant(
         "witness-sends-a-state",
@@ -136,7 +136,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self._is_witness:\n",
         "        if False:\n",
-        "tests/raft/test_witness.py::test_witness_sends_no_state_and_says_which_node_to_start",
+        "tests/raft/core/test_witness.py::test_witness_sends_no_state_and_says_which_node_to_start",
         seed=79,
     ),
     Mutant(
@@ -145,7 +145,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        voters = self.membership.full.voters\n",
         "        voters = self.membership.voters\n",
-        "tests/raft/test_witness.py::test_nobody_hands_over_to_a_witness",
+        "tests/raft/core/test_witness.py::test_nobody_hands_over_to_a_witness",
         seed=3,
     ),
     Mutant(
@@ -154,7 +154,7 @@ MUTANTS: Final = (
         "raft/core/membership.py",
         "member.witness and newcomer.witness:",
         "False:",
-        "tests/raft/test_witness.py::test_cluster_has_one_witness_at_most_and_a_voter_with_data",
+        "tests/raft/core/test_witness.py::test_cluster_has_one_witness_at_most_and_a_voter_with_data",
     ),
     Mutant(
         "data-leaves-with-the-leader",
@@ -162,7 +162,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "changed.witness_id is not None and not self.leadership.keeps_state(changed):",
         "False:",
-        "tests/raft/test_witness.py::test_last_voter_that_has_all_data_does_not_leave",
+        "tests/raft/core/test_witness.py::test_last_voter_that_has_all_data_does_not_leave",
     ),
     Mutant(
         "witness-by-the-membership",
@@ -170,7 +170,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return self.role is Role.LEADER and not self.is_witness\n",
         "        return self.role is Role.LEADER and self.membership.witness_id != self.member_id\n",
-        "tests/raft/test_witness.py::test_witness_hands_over_although_a_change_leaves_it_out",
+        "tests/raft/core/test_witness.py::test_witness_hands_over_although_a_change_leaves_it_out",
     ),
     Mutant(
         "witness-drops-what-others-need",
@@ -178,7 +178,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return not self.is_witness or self.serving_id is not None\n",
         "        return True\n",
-        "tests/raft/test_witness.py::test_witness_drops_its_log_only_while_a_full_server_leads",
+        "tests/raft/core/test_witness.py::test_witness_drops_its_log_only_while_a_full_server_leads",
     ),
     Mutant(
         "witness-keeps-no-log",
@@ -194,7 +194,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "self._core.leads and entries",
         'self._core.role == "LEADER" and entries',
-        "tests/raft/test_witness.py::test_witness_never_sets_the_time",
+        "tests/raft/core/test_witness.py::test_witness_never_sets_the_time",
     ),
     Mutant(
         "failure-tolerated-without-data",
@@ -202,7 +202,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "            tolerated = min(tolerated, len(whole))\n",
         "",
-        "tests/raft/test_witness.py::test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state",
+        "tests/raft/core/test_witness.py::test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state",
     ),
     Mutant(
         "witness-named-as-leader",
@@ -210,7 +210,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return None if self.leader_id == witness_id else self.leader_id\n",
         "        return self.leader_id\n",
-        "tests/raft/test_witness.py::test_nobody_names_a_witness_as_the_leader",
+        "tests/raft/core/test_witness.py::test_nobody_names_a_witness_as_the_leader",
         seed=3,
     ),
     # ---- Elections ----
@@ -220,7 +220,7 @@ MUTANTS: Final = (
         "raft/storage/wal_format.py",
         '        voted_for = (hard_state.voted_for or "").encode()\n',
         '        voted_for = b""\n',
-        "tests/raft/test_disk_log.py::test_append_when_only_the_hard_state_changes_then_the_latest_is_kept",
+        "tests/raft/storage/test_wal.py::test_append_when_only_the_hard_state_changes_then_the_latest_is_kept",
     ),
     Mutant(
         "term-and-vote-apart",
@@ -230,7 +230,7 @@ MUTANTS: Final = (
         "        if hard_state is not None:\n"
         "            self._append_record(HardState(hard_state.term, None), [])\n"
         "        begin = size_bytes = 0\n",
-        "tests/raft/test_disk_log.py::test_append_when_it_returns_then_one_write_and_one_sync_were_made",
+        "tests/raft/storage/test_wal.py::test_append_when_it_returns_then_one_write_and_one_sync_were_made",
     ),
     Mutant(
         "vote-forgotten",
@@ -247,7 +247,7 @@ MUTANTS: Final = (
         "        self._votes[voter] = granted  # by voter, so that a repeated answer counts once\n",
         "        unheard = [v for v in self.membership.voters if v not in self._votes]\n"
         "        self._votes[unheard[0] if voter in self._votes and unheard else voter] = granted\n",
-        "tests/raft/test_core.py::test_votes_are_counted_by_voter_not_by_message",
+        "tests/raft/core/test_paper_rules.py::test_votes_are_counted_by_voter_not_by_message",
         seed=1,
     ),
     Mutant(
@@ -256,7 +256,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            granted = up_to_date and message.term > self.term and",
         "            granted = message.term > self.term and",
-        "tests/raft/test_core_thesis.py::test_pre_vote_is_denied_to_a_log_that_is_less_up_to_date",
+        "tests/raft/core/test_thesis_rules.py::test_pre_vote_is_denied_to_a_log_that_is_less_up_to_date",
         seed=2,
     ),
     Mutant(
@@ -290,7 +290,7 @@ MUTANTS: Final = (
         "        if self._needs_all and not all(map(self._votes.get, self.membership.voters)):\n"
         "            return  # a leader may live; all are asked again soon\n",
         "",
-        "tests/raft/test_core_thesis.py::test_majority_that_has_just_started_does_not_depose_a_leader_that_lives",
+        "tests/raft/core/test_thesis_rules.py::test_majority_that_has_just_started_does_not_depose_a_leader_that_lives",
     ),
     Mutant(
         "start-never-over",
@@ -298,7 +298,7 @@ MUTANTS: Final = (
         "raft/core/election_timer.py",
         "        self.elapsed_ticks = 0\n        self._start_ticks = 0\n",
         "        self.elapsed_ticks = 0\n",
-        "tests/raft/test_core_thesis.py::test_server_that_has_heard_a_leader_since_its_start_waits_for_the_timeout",
+        "tests/raft/core/test_thesis_rules.py::test_server_that_has_heard_a_leader_since_its_start_waits_for_the_timeout",
     ),
     Mutant(
         "all-asked-only-once",
@@ -306,7 +306,7 @@ MUTANTS: Final = (
         "raft/core/election_timer.py",
         "        self._pause_ticks = self._draw_pause()\n",
         "        self._start_ticks = 0\n",
-        "tests/raft/test_core_thesis.py::test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeout_counts",
+        "tests/raft/core/test_thesis_rules.py::test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeout_counts",
     ),
     Mutant(
         "all-stand-at-once",
@@ -314,7 +314,7 @@ MUTANTS: Final = (
         "raft/core/election_timer.py",
         "            wait += self._rank * apart\n",
         "",
-        "tests/raft/test_core_thesis.py::test_followers_campaign_one_after_the_other_soon_after_the_leaders_death",
+        "tests/raft/core/test_thesis_rules.py::test_followers_campaign_one_after_the_other_soon_after_the_leaders_death",
     ),
     Mutant(
         "leader-without-a-majority",
@@ -322,7 +322,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if not self.membership.has_quorum(self.leadership.answering):\n",
         "        if not self.membership:\n",
-        "tests/raft/test_core_thesis.py::test_leader_that_no_majority_answers_steps_down_within_the_minimum_timeout",
+        "tests/raft/core/test_thesis_rules.py::test_leader_that_no_majority_answers_steps_down_within_the_minimum_timeout",
         seed=5,
     ),
     # ---- Replication ----
@@ -332,7 +332,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if index >= self.leadership.first_index:\n",
         "        if index > 0:\n",
-        "tests/raft/test_core.py::test_leader_commits_only_entries_of_its_own_term_by_counting",
+        "tests/raft/core/test_paper_rules.py::test_leader_commits_only_entries_of_its_own_term_by_counting",
         seed=1,
     ),
     Mutant(
@@ -349,7 +349,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            if not self.log.matches(entry.index, entry.term):\n",
         "            if entry.index > self.log.commit_index:\n",
-        "tests/raft/test_core.py::test_conflicting_entries_are_replaced_with_all_that_follow",
+        "tests/raft/core/test_paper_rules.py::test_conflicting_entries_are_replaced_with_all_that_follow",
         seed=1,
     ),
     Mutant(
@@ -358,7 +358,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
-        "tests/raft/test_core.py::test_follower_commits_no_further_than_the_message_verified",
+        "tests/raft/core/test_paper_rules.py::test_follower_commits_no_further_than_the_message_verified",
         seed=2,
     ),
     Mutant(
@@ -367,7 +367,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        self.match_index = max(self.match_index, index)\n",
         "        self.match_index = index\n",
-        "tests/raft/test_core.py::test_match_index_never_goes_back",
+        "tests/raft/core/test_paper_rules.py::test_match_index_never_goes_back",
         seed=1,
     ),
     Mutant(
@@ -376,7 +376,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        elif message.term < self.term:\n",
         "        elif message.term < self.term and not isinstance(message, AppendReply):\n",
-        "tests/raft/test_core.py::test_replies_of_an_older_term_are_ignored",
+        "tests/raft/core/test_paper_rules.py::test_replies_of_an_older_term_are_ignored",
         seed=4,
     ),
     Mutant(
@@ -393,7 +393,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "                self._note_loss(reply.sender, progress)\n",
         "                pass\n",
-        "tests/raft/test_core.py::test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more",
+        "tests/raft/core/test_paper_rules.py::test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more",
     ),
     Mutant(
         "loss-believed-too-early",
@@ -401,7 +401,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "            if reply.round > progress.matched_round:\n",
         "            if reply:\n",
-        "tests/raft/test_core.py::test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more",
+        "tests/raft/core/test_paper_rules.py::test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more",
         seed=4,
     ),
     # ---- Reads ----
@@ -411,7 +411,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        return max(self.log.commit_index, self.leadership.first_index)\n",
         "        return self.log.commit_index\n",
-        "tests/raft/test_core_thesis.py::test_read_waits_for_an_entry_of_the_own_term_to_be_committed",
+        "tests/raft/core/test_thesis_rules.py::test_read_waits_for_an_entry_of_the_own_term_to_be_committed",
         seed=2,
     ),
     Mutant(
@@ -420,7 +420,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self._wanted_round\n",
         "        return self._wanted_round - 1\n",
-        "tests/raft/test_core_thesis.py::test_read_waits_for_a_round_that_started_after_it_arrived",
+        "tests/raft/core/test_thesis_rules.py::test_read_waits_for_a_round_that_started_after_it_arrived",
         seed=34,
     ),
     Mutant(
@@ -437,7 +437,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            self.leadership = Leadership(self.member_id, self.config, self.log, self._notices)\n        self.role",
         "            self.leadership.progress.clear()\n        self.role",
-        "tests/raft/test_core_thesis.py::test_leadership_when_it_ends_then_nothing_of_it_is_left_for_the_next",
+        "tests/raft/core/test_thesis_rules.py::test_leadership_when_it_ends_then_nothing_of_it_is_left_for_the_next",
     ),
     Mutant(
         "lease-not-awaited",
@@ -454,7 +454,7 @@ MUTANTS: Final = (
         "raft/requests/read_index.py",
         "    FRACTION = 0.8\n",
         "    FRACTION = 3.0\n",
-        "tests/raft/test_reads.py::test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered",
+        "tests/raft/requests/test_read_index.py::test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered",
     ),
     Mutant(
         "lease-from-the-answer",
@@ -463,7 +463,7 @@ MUTANTS: Final = (
         "            _, began_s = self._started.popleft()\n"
         "            self._valid_until_s = began_s +",
         "            self._started.popleft()\n            self._valid_until_s = self._clock() +",
-        "tests/raft/test_reads.py::test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered",
+        "tests/raft/requests/test_read_index.py::test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered",
     ),
     Mutant(
         "lease-renewed-without-a-round",
@@ -471,7 +471,7 @@ MUTANTS: Final = (
         "raft/requests/read_index.py",
         "        if self._noted_round < leadership.round:\n",
         "        if not self._started or self._started[-1][0] < leadership.round:\n",
-        "tests/raft/test_reads.py::test_lease_is_not_renewed_by_a_round_that_was_answered_before",
+        "tests/raft/requests/test_read_index.py::test_lease_is_not_renewed_by_a_round_that_was_answered_before",
     ),
     Mutant(
         "lease-outlives-leadership",
@@ -479,7 +479,7 @@ MUTANTS: Final = (
         "raft/requests/read_index.py",
         "            self._valid_until_s = 0.0\n",
         "",
-        "tests/raft/test_reads.py::test_lease_ends_with_the_leadership",
+        "tests/raft/requests/test_read_index.py::test_lease_ends_with_the_leadership",
     ),
     # ---- Members and transfer of the leadership ----
     Mutant(
@@ -488,7 +488,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.membership_is_settled\n",
-        "tests/raft/test_core_members.py::test_membership_does_not_change_before_an_entry_of_the_own_term_is_committed",
+        "tests/raft/core/test_membership_changes.py::test_membership_does_not_change_before_an_entry_of_the_own_term_is_committed",
         seed=4,
     ),
     Mutant(
@@ -505,7 +505,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        self._memberships.truncate_from(index)\n        self._use_latest_membership()\n",
         "",
-        "tests/raft/test_core_members.py::test_membership_is_rolled_back_when_its_entry_is_truncated",
+        "tests/raft/core/test_membership_changes.py::test_membership_is_rolled_back_when_its_entry_is_truncated",
         seed=33,
     ),
     Mutant(
@@ -514,7 +514,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "self._memberships.is_removed(self.log.commit_index)\n",
         "self._memberships.is_removed(self.log.last_index)\n",
-        "tests/raft/test_core_members.py::test_leader_that_removes_itself_steps_down_when_that_is_committed",
+        "tests/raft/core/test_membership_changes.py::test_leader_that_removes_itself_steps_down_when_that_is_committed",
         seed=4,
     ),
     Mutant(
@@ -523,7 +523,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if not changed.has_quorum(answering):\n",
         "        if not answering:\n",
-        "tests/raft/test_core_members.py::test_removal_that_would_leave_too_few_who_answer_is_refused",
+        "tests/raft/core/test_membership_changes.py::test_removal_that_would_leave_too_few_who_answer_is_refused",
     ),
     Mutant(
         "removed-leader-counts-itself",
@@ -555,7 +555,7 @@ MUTANTS: Final = (
         "raft/core/membership.py",
         "        voters = tuple(m.member_id for m in self.members if m.voter)\n",
         "        voters = tuple(m.member_id for m in self.members)\n",
-        "tests/raft/test_core_members.py::test_learner_and_stranger_never_campaign",
+        "tests/raft/core/test_membership_changes.py::test_learner_and_stranger_never_campaign",
         seed=3,
     ),
     Mutant(
@@ -564,7 +564,7 @@ MUTANTS: Final = (
         "raft/core/learners.py",
         "    if progress.match_index < progress.catch_up_index or not progress.match_index:\n",
         "    if not progress.match_index:\n",
-        "tests/raft/test_core_members.py::test_learner_that_holds_only_a_part_is_not_promoted",
+        "tests/raft/core/test_membership_changes.py::test_learner_that_holds_only_a_part_is_not_promoted",
     ),
     Mutant(
         "silent-learner-kept",
@@ -588,7 +588,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if self.leadership.progress[target].match_index == self.log.last_index:\n",
         "        if target:\n",
-        "tests/raft/test_core_transfer.py::test_target_is_told_only_when_it_has_everything_and_all_is_committed",
+        "tests/raft/core/test_leadership_transfer.py::test_target_is_told_only_when_it_has_everything_and_all_is_committed",
     ),
     Mutant(
         "transfer-accepts-writes",
@@ -596,7 +596,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         '            raise NoLeaderError("the leadership is being handed over; try again")\n',
         "            pass\n",
-        "tests/raft/test_core_transfer.py::test_nothing_new_is_accepted_while_it_lasts",
+        "tests/raft/core/test_leadership_transfer.py::test_nothing_new_is_accepted_while_it_lasts",
     ),
     Mutant(
         "transfer-forgets-own-disk",
@@ -604,7 +604,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "                self._go_on_with_transfer()\n",
         "",
-        "tests/raft/test_core_transfer.py::test_target_is_told_when_the_leaders_own_disk_completes_the_majority",
+        "tests/raft/core/test_leadership_transfer.py::test_target_is_told_when_the_leaders_own_disk_completes_the_majority",
     ),
     Mutant(
         "transfer-never-given-up",
@@ -612,7 +612,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self.now_ticks - self.heir_since_ticks >= self.config.election_ticks_min:\n",
         "        if self.now_ticks < 0:\n",
-        "tests/raft/test_core_transfer.py::test_leader_goes_on_if_the_target_does_not_take_over",
+        "tests/raft/core/test_leadership_transfer.py::test_leader_goes_on_if_the_target_does_not_take_over",
     ),
     Mutant(
         "members-changed-during-a-transfer",
@@ -620,7 +620,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        elif self._may_change_membership:\n",
         "        elif self.committed_in_own_term and self.membership_is_settled:\n",
-        "tests/raft/test_core_members.py::test_learner_waits_for_its_vote_while_the_leadership_is_handed_over",
+        "tests/raft/core/test_membership_changes.py::test_learner_waits_for_its_vote_while_the_leadership_is_handed_over",
     ),
     # ---- The log on disk ----
     Mutant(
@@ -630,7 +630,7 @@ MUTANTS: Final = (
         "        write_all(self._disk.pwrite, fd, data, offset)\n"
         "        self._disk.fdatasync(fd)\n",
         "        write_all(self._disk.pwrite, fd, data, offset)\n",
-        "tests/raft/test_disk_log.py::test_append_when_it_returns_then_one_write_and_one_sync_were_made",
+        "tests/raft/storage/test_wal.py::test_append_when_it_returns_then_one_write_and_one_sync_were_made",
     ),
     Mutant(
         "log-written-without-dsync",
@@ -638,7 +638,7 @@ MUTANTS: Final = (
         "raft/storage/disk.py",
         "os.pwritev(fd, [data], offset, os.RWF_DSYNC)",
         "os.pwritev(fd, [data], offset, 0)",
-        "tests/raft/test_disk_log.py::test_append_when_one_call_writes_and_syncs_then_each_write_asks_for_that",
+        "tests/raft/storage/test_wal.py::test_append_when_one_call_writes_and_syncs_then_each_write_asks_for_that",
     ),
     Mutant(
         "log-used-after-a-failed-sync",
@@ -646,7 +646,7 @@ MUTANTS: Final = (
         "raft/storage/wal.py",
         "        if self._broken:\n",
         "        if False:\n",
-        "tests/raft/test_disk_log.py::test_append_when_the_disk_fails_then_every_further_append_is_refused",
+        "tests/raft/storage/test_wal.py::test_append_when_the_disk_fails_then_every_further_append_is_refused",
     ),
     Mutant(
         "log-write-tried-again",
@@ -654,7 +654,7 @@ MUTANTS: Final = (
         "raft/storage/wal.py",
         "                if error.errno not in NOT_SUPPORTED:\n                    raise\n",
         "",
-        "tests/raft/test_disk_log.py::test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_done_anew",
+        "tests/raft/storage/test_wal.py::test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_done_anew",
     ),
     Mutant(
         "log-name-not-synced",
@@ -662,7 +662,7 @@ MUTANTS: Final = (
         "raft/storage/wal.py",
         "        self._sync_directory()\n        self._segments[sequence]",
         "        self._segments[sequence]",
-        "tests/raft/test_disk_log.py::test_append_when_a_segment_is_begun_then_it_is_durable_before_its_first_record",
+        "tests/raft/storage/test_wal.py::test_append_when_a_segment_is_begun_then_it_is_durable_before_its_first_record",
     ),
     Mutant(
         "log-tear-not-synced",
@@ -670,7 +670,7 @@ MUTANTS: Final = (
         "raft/storage/wal_recovery.py",
         "        self._disk.fsync(fd)\n",
         "",
-        "tests/raft/test_disk_log_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
+        "tests/raft/storage/test_wal_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
     ),
     Mutant(
         "log-checksum-unchecked",
@@ -678,7 +678,7 @@ MUTANTS: Final = (
         "raft/storage/wal_format.py",
         "            if crc32(payload) != payload_crc:\n",
         "            if len(payload) != length:\n",
-        "tests/raft/test_disk_log_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
+        "tests/raft/storage/test_wal_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
         seed=84,
     ),
     Mutant(
@@ -687,7 +687,7 @@ MUTANTS: Final = (
         "raft/storage/wal_format.py",
         "                raise _judge_payload(path, offset + at, payload, data_end)\n",
         '                raise TornRecordError(offset + at, "torn")\n',
-        "tests/raft/test_disk_log_damage.py::test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut",
+        "tests/raft/storage/test_wal_damage.py::test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut",
     ),
     Mutant(
         "log-tear-taken-for-damage",
@@ -695,7 +695,7 @@ MUTANTS: Final = (
         "raft/storage/wal_format.py",
         "            if _is_zero(payload[at : at + SECTOR_BYTES]):\n",
         "            if not payload:\n",
-        "tests/raft/test_disk_log_damage.py::test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut",
+        "tests/raft/storage/test_wal_damage.py::test_open_when_a_sector_of_the_last_record_is_unwritten_then_it_is_cut",
     ),
     # ---- The driver: what a node sends, applies and believes ----
     Mutant(
@@ -705,7 +705,7 @@ MUTANTS: Final = (
         "            with self._changing_disk:\n",
         "            self._on_durable.__self__.links.put(ready.messages)\n"
         "            with self._changing_disk:\n",
-        "tests/raft/test_order.py::test_message_when_it_leaves_then_what_it_says_is_on_the_disk",
+        "tests/raft/driver/test_step_order.py::test_message_when_it_leaves_then_what_it_says_is_on_the_disk",
     ),
     Mutant(
         "replaced-entry-applied",
@@ -713,7 +713,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "                last = min(self._core.log.commit_index, self._core.log.stable_index)\n",
         "                last = self._core.log.commit_index\n",
-        "tests/raft/test_node_disk.py::test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds",
+        "tests/raft/driver/test_disk_faults.py::test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds",
     ),
     Mutant(
         "unknown-told-as-not-done",
@@ -787,7 +787,7 @@ MUTANTS: Final = (
         "raft/transport/frames.py",
         "    if zlib.crc32(frame) != checksum:\n",
         "    if checksum < 0:\n",
-        "tests/raft/test_frames.py::test_decoder_fed_a_frame_with_a_changed_byte_never_gives_a_message",
+        "tests/raft/transport/test_frames.py::test_decoder_fed_a_frame_with_a_changed_byte_never_gives_a_message",
     ),
     Mutant(
         "frame-of-another-cluster",
@@ -795,7 +795,7 @@ MUTANTS: Final = (
         "raft/transport/frames.py",
         "        if frame[_IDS] != self._raw_ids:\n",
         "        if not frame:\n",
-        "tests/raft/test_frames.py::test_decoder_fed_a_well_formed_frame_that_is_wrong_says_what",
+        "tests/raft/transport/test_frames.py::test_decoder_fed_a_well_formed_frame_that_is_wrong_says_what",
     ),
     # ---- States: saved, sent, installed ----
     Mutant(
@@ -806,7 +806,7 @@ MUTANTS: Final = (
         "                self._saved_index = index\n"
         "                self._drop_log()\n"
         "                save()\n",
-        "tests/kvstore/test_moving_states.py::test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole",
+        "tests/kvstore/state/test_snapshot_order.py::test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole",
     ),
     Mutant(
         "state-renamed-before-synced",
@@ -814,7 +814,7 @@ MUTANTS: Final = (
         "kvstore/state/snapshots.py",
         "            self._sync(file.fileno())\n",
         "",
-        "tests/kvstore/test_state_file.py::test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory",
+        "tests/kvstore/state/test_state_file.py::test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory",
     ),
     Mutant(
         "state-with-later-members",
@@ -830,7 +830,7 @@ MUTANTS: Final = (
         "raft/driver/driver.py",
         "            if self.applier.applied_index >= snapshot.index:\n                return False\n",
         "",
-        "tests/raft/test_order.py::test_install_when_the_node_has_got_further_by_itself_then_nothing_is_changed",
+        "tests/raft/driver/test_step_order.py::test_install_when_the_node_has_got_further_by_itself_then_nothing_is_changed",
     ),
     Mutant(
         "state-keeps-a-log-that-differs",
@@ -838,7 +838,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if self.log.matches(index, term):\n",
         "        if index <= self.log.last_index:\n",
-        "tests/raft/test_core_snapshot.py::test_log_that_differs_at_the_state_is_emptied",
+        "tests/raft/core/test_snapshots.py::test_log_that_differs_at_the_state_is_emptied",
     ),
     Mutant(
         "restart-keeps-a-log-that-differs",
@@ -846,7 +846,7 @@ MUTANTS: Final = (
         "raft/driver/bootstrap.py",
         "    if index <= disk.last_index and disk.term_at(index) == position.term:\n",
         "    if index <= disk.last_index:\n",
-        "tests/raft/test_order.py::test_log_when_it_differs_from_the_state_then_it_begins_anew_behind_it",
+        "tests/raft/driver/test_step_order.py::test_log_when_it_differs_from_the_state_then_it_begins_anew_behind_it",
     ),
     Mutant(
         "state-keeps-old-memberships",
@@ -854,7 +854,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            self._memberships.truncate_from(index + 1)\n",
         "",
-        "tests/raft/test_core_snapshot.py::test_membership_in_a_log_that_differs_from_the_state_goes_with_it",
+        "tests/raft/core/test_snapshots.py::test_membership_in_a_log_that_differs_from_the_state_goes_with_it",
     ),
     Mutant(
         "state-without-membership",
@@ -886,7 +886,7 @@ MUTANTS: Final = (
         "raft/driver/snapshots.py",
         "        if chunk.offset == incoming.writer.received_bytes:\n",
         "        if chunk:\n",
-        "tests/kvstore/test_moving_states.py::test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written",
+        "tests/kvstore/state/test_snapshot_order.py::test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written",
     ),
     Mutant(
         "state-checksum-unchecked",
@@ -894,7 +894,7 @@ MUTANTS: Final = (
         "kvstore/state/snapshots.py",
         "    if sealed_bytes != size_bytes or digest != _digest(fd, size_bytes):\n",
         "    if sealed_bytes != size_bytes:\n",
-        "tests/kvstore/test_state_file_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused",
+        "tests/kvstore/state/test_state_file_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused",
     ),
     Mutant(
         "chunks-mixed",
@@ -902,7 +902,7 @@ MUTANTS: Final = (
         "raft/driver/snapshots.py",
         "        if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:\n",
         "        if incoming is None:\n",
-        "tests/kvstore/test_moving_states.py::test_chunk_of_another_transfer_begins_anew_and_the_old_one_is_refused",
+        "tests/kvstore/state/test_snapshot_order.py::test_chunk_of_another_transfer_begins_anew_and_the_old_one_is_refused",
     ),
     Mutant(
         "chunk-of-an-old-leader",
@@ -925,7 +925,7 @@ MUTANTS: Final = (
         "                self._over += self._outgoing.values()\n"
         "                self._outgoing.clear()\n",
         "",
-        "tests/raft/test_state_keeper.py::test_sending_when_the_leadership_ends_then_it_is_over",
+        "tests/raft/driver/test_snapshotter.py::test_sending_when_the_leadership_ends_then_it_is_over",
     ),
     # ---- The store ----
     Mutant(
@@ -934,7 +934,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/dirty_rows.py",
         "        if self._flush is not None:\n            self._flush.keep(key)\n",
         "",
-        "tests/kvstore/test_store_flush.py::test_flush_when_rows_change_meanwhile_hands_out_the_old_ones",
+        "tests/kvstore/state/test_store_flush.py::test_flush_when_rows_change_meanwhile_hands_out_the_old_ones",
         seed=1,
     ),
     Mutant(
@@ -943,7 +943,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        yield from self.sessions.slices(lock, min(rows_max, FLUSH_SESSIONS_MAX))\n",
         "",
-        "tests/kvstore/test_state_file.py::test_load_when_states_were_saved_then_the_last_one_is_back",
+        "tests/kvstore/state/test_state_file.py::test_load_when_states_were_saved_then_the_last_one_is_back",
         seed=2,
     ),
     Mutant(
@@ -952,7 +952,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        for answer in self.answers.values():\n",
         "        for answer in ():\n",
-        "tests/kvstore/test_store_flush.py::test_flush_hands_out_sessions_by_the_same_rules",
+        "tests/kvstore/state/test_store_flush.py::test_flush_hands_out_sessions_by_the_same_rules",
         seed=2,
     ),
     Mutant(
@@ -961,7 +961,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        if serial in session.answers or not 0 <= ",
         "        if not 0 <= ",
-        "tests/kvstore/test_exactly_once.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
+        "tests/kvstore/state/test_sessions.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
         seed=1,
     ),
     Mutant(
@@ -970,7 +970,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "                if digest != first_digest:\n",
         "                if digest < 0:\n",
-        "tests/kvstore/test_agreement.py::test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_answer",
+        "tests/kvstore/state/test_levels.py::test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_answer",
         seed=4,
     ),
     Mutant(
@@ -979,7 +979,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "                session_id = parse_int(argv[2])\n",
         "                session_id = self._place\n",
-        "tests/kvstore/test_agreement.py::test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_answer",
+        "tests/kvstore/state/test_levels.py::test_serial_when_it_stands_for_another_command_then_an_error_and_not_an_old_answer",
     ),
     Mutant(
         "session-revived",
@@ -992,7 +992,7 @@ MUTANTS: Final = (
         "                session_id, 0, 0, keeps_digests=self.keep_digests\n"
         "            )\n"
         "        if serial in",
-        "tests/kvstore/test_exactly_once.py::test_session_when_closed_or_never_opened_then_is_an_explicit_error",
+        "tests/kvstore/state/test_sessions.py::test_session_when_closed_or_never_opened_then_is_an_explicit_error",
         seed=1,
     ),
     Mutant(
@@ -1001,7 +1001,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         "        if serial < self.first_unanswered:\n",
         "        if serial < 0:\n",
-        "tests/kvstore/test_exactly_once.py::test_answers_when_the_client_has_them_then_are_forgotten_and_never_done_again",
+        "tests/kvstore/state/test_sessions.py::test_answers_when_the_client_has_them_then_are_forgotten_and_never_done_again",
     ),
     Mutant(
         "session-error-not-kept",
@@ -1009,7 +1009,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "            reply = error\n        self.sessions.keep_answer(",
         "            raise\n        self.sessions.keep_answer(",
-        "tests/kvstore/test_exactly_once.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
+        "tests/kvstore/state/test_sessions.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
     ),
     Mutant(
         "sessions-in-wrong-order",
@@ -1017,7 +1017,7 @@ MUTANTS: Final = (
         "kvstore/state/sessions.py",
         'key=attrgetter("used_place")',
         'key=attrgetter("id")',
-        "tests/kvstore/test_store_flush.py::test_load_gives_sessions_back_in_the_order_of_their_last_use",
+        "tests/kvstore/state/test_store_flush.py::test_load_gives_sessions_back_in_the_order_of_their_last_use",
     ),
     Mutant(
         "revision-is-the-index",
@@ -1025,7 +1025,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "index if is_level_1 else moment.revision + 1\n",
         "index\n",
-        "tests/kvstore/test_agreement.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
+        "tests/kvstore/state/test_levels.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
         seed=1,
     ),
     Mutant(
@@ -1034,7 +1034,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        self.moment.revision = max(self.moment.revision, int(argv[1]))\n",
         "",
-        "tests/kvstore/test_agreement.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
+        "tests/kvstore/state/test_levels.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
         seed=2,
     ),
     Mutant(
@@ -1043,7 +1043,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         " + version + deadline\n",
         " + version\n",
-        "tests/kvstore/test_store.py::test_state_hash_when_any_part_differs_is_another",
+        "tests/kvstore/state/test_store.py::test_state_hash_when_any_part_differs_is_another",
     ),
     Mutant(
         "hash-keeps-the-deleted",
@@ -1051,7 +1051,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "        self.hash -= self._record_hash(key, value, version, deadline or _NO_DEADLINE)\n",
         "",
-        "tests/kvstore/test_store.py::test_command_when_said_is_answered_as_redis_does",
+        "tests/kvstore/state/test_store.py::test_command_when_said_is_answered_as_redis_does",
         seed=1,
     ),
     Mutant(
@@ -1061,7 +1061,7 @@ MUTANTS: Final = (
         "        if parts[begin + 1 : end : 2] != list(map(BULK_HEADER.get, map(len, argv))):\n"
         "            break\n",
         "",
-        "tests/kvstore/test_requests.py::test_resp_when_well_formed_then_argv_is_what_was_sent",
+        "tests/kvstore/commands/test_request_parser.py::test_resp_when_well_formed_then_argv_is_what_was_sent",
     ),
     Mutant(
         "lengths-of-sets-unchecked",
@@ -1069,7 +1069,7 @@ MUTANTS: Final = (
         "kvstore/protocol/fast_path.py",
         "        and parts[5::SET_PARTS] == [*map(header_of, map(len, values))]\n",
         "",
-        "tests/kvstore/test_plain_runs.py::test_set_when_its_value_looks_like_more_sets_then_they_are_not_done",
+        "tests/kvstore/protocol/test_fast_path.py::test_set_when_its_value_looks_like_more_sets_then_they_are_not_done",
     ),
     Mutant(
         "flush-forgets-sets",
@@ -1077,7 +1077,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "        self._flushed_revision = self.moment.revision\n",
         "",
-        "tests/kvstore/test_plain_runs.py::test_sets_when_done_together_then_all_is_as_after_one_by_one",
+        "tests/kvstore/protocol/test_fast_path.py::test_sets_when_done_together_then_all_is_as_after_one_by_one",
     ),
     # ---- Collections ----
     Mutant(
@@ -1086,7 +1086,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "                    directory.firsts[stays] = directory.firsts[left]\n",
         "",
-        "tests/kvstore/test_blocks.py::test_map_in_blocks_holds_what_a_dict_does",
+        "tests/kvstore/data/engine/test_blocks.py::test_map_in_blocks_holds_what_a_dict_does",
     ),
     Mutant(
         "older-block-stays",
@@ -1094,7 +1094,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "                    if directory.keys[goes] > directory.keys[stays]:\n",
         "                    if directory.keys[goes] < directory.keys[stays]:\n",
-        "tests/kvstore/test_blocks.py::test_scan_misses_no_name_that_is_there_all_the_while",
+        "tests/kvstore/data/engine/test_blocks.py::test_scan_misses_no_name_that_is_there_all_the_while",
     ),
     Mutant(
         "merged-beside-the-place",
@@ -1102,7 +1102,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "            self._merge(at - bisect_left(empty, at))\n",
         "            self._merge(at)\n",
-        "tests/kvstore/test_many_elements.py::test_blocks_that_many_removals_leave_are_merged",
+        "tests/kvstore/data/test_large_collections.py::test_blocks_that_many_removals_leave_are_merged",
     ),
     Mutant(
         "texts-split-at-a-gap-of-their-own",
@@ -1110,7 +1110,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "    return found if len(found) == len(texts) else [*map(convert, texts)]\n",
         "    return found\n",
-        "tests/kvstore/test_many_elements.py::test_texts_are_encoded_together_as_one_by_one",
+        "tests/kvstore/data/test_large_collections.py::test_texts_are_encoded_together_as_one_by_one",
     ),
     Mutant(
         "chance-of-another-revision",
@@ -1118,7 +1118,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/rng.py",
         'b"%d %d %b" % (moment.next_revision,',
         'b"%d %d %b" % (moment.revision,',
-        "tests/kvstore/test_script_replies.py"
+        "tests/kvstore/scripts/test_script_replies.py"
         "::test_replies_that_scripts_got_are_what_every_node_makes_of_their_writes",
     ),
     Mutant(
@@ -1127,7 +1127,7 @@ MUTANTS: Final = (
         "kvstore/data/zset/sorted_set.py",
         "        self._order.remove(code + member)\n        return True\n",
         "        return True\n",
-        "tests/kvstore/test_sorted_sets.py::test_sorted_set_holds_what_a_dict_does",
+        "tests/kvstore/data/test_sorted_sets.py::test_sorted_set_holds_what_a_dict_does",
     ),
     Mutant(
         "ids-of-the-clock-alone",
@@ -1135,7 +1135,7 @@ MUTANTS: Final = (
         "kvstore/data/stream/stream_commands.py",
         "        return max(first_id_at(stream.now_ms), last_id + 1)\n",
         "        return first_id_at(stream.now_ms)\n",
-        "tests/kvstore/test_streams.py::test_entries_of_one_millisecond_get_ids_that_rise",
+        "tests/kvstore/data/test_streams.py::test_entries_of_one_millisecond_get_ids_that_rise",
     ),
     # ---- Entries of many commands ----
     Mutant(
@@ -1144,7 +1144,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "            yield reply, moment.revision\n            self._place += 1\n",
         "            yield reply, moment.revision\n",
-        "tests/kvstore/test_agreement.py::test_sessions_when_used_in_one_entry_then_a_node_that_restarts_ends_the_same_one",
+        "tests/kvstore/state/test_levels.py::test_sessions_when_used_in_one_entry_then_a_node_that_restarts_ends_the_same_one",
     ),
     Mutant(
         "results-of-another-client",
@@ -1152,7 +1152,7 @@ MUTANTS: Final = (
         "kvstore/server/operations.py",
         "        found = results[begin : begin + request.size]\n",
         "        found = results[: request.size]\n",
-        "tests/kvstore/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
+        "tests/kvstore/server/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
     ),
     Mutant(
         "half-of-an-entry-saved",
@@ -1160,7 +1160,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "() if halt else entries",
         "() if halt or results else entries",
-        "tests/raft/test_applier.py::test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is_finished",
+        "tests/raft/apply/test_applier.py::test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is_finished",
     ),
     Mutant(
         "half-of-an-entry-left",
@@ -1168,7 +1168,7 @@ MUTANTS: Final = (
         "raft/apply/applier.py",
         "(self._stopping and not self._is_taken)",
         "(self._stopping and not self._unfinished)",
-        "tests/raft/test_applier.py::test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished",
+        "tests/raft/apply/test_applier.py::test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished",
     ),
     Mutant(
         "failure-spreads",
@@ -1178,7 +1178,7 @@ MUTANTS: Final = (
         '                if isinstance(locals().get("reply"), KVError):\n'
         '                    raise locals()["reply"]\n'
         "                if self.handover is not None and _changes",
-        "tests/kvstore/test_store_model.py::test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone",
+        "tests/kvstore/state/test_store_model.py::test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone",
         seed=1,
     ),
     Mutant(
@@ -1189,7 +1189,7 @@ MUTANTS: Final = (
         "            moment.now_ms = now_ms  # a read may have come between two steps\n",
         "        moment.now_ms = now_ms\n"
         "        for (envelope, argv), function in zip(writes, functions, strict=True):\n",
-        "tests/kvstore/test_agreement.py::test_entry_when_readers_come_between_its_commands_then_its_own_time_counts_for_all",
+        "tests/kvstore/state/test_levels.py::test_entry_when_readers_come_between_its_commands_then_its_own_time_counts_for_all",
     ),
     Mutant(
         "plain-writes-without-memory",
@@ -1197,7 +1197,7 @@ MUTANTS: Final = (
         "kvstore/service/service.py",
         "return is_open and self.shortage() is None",
         "return is_open",
-        "tests/kvstore/test_pipelines.py::test_plain_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done",
+        "tests/kvstore/server/test_pipelines.py::test_plain_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done",
     ),
     Mutant(
         "plain-writes-in-a-transaction",
@@ -1205,7 +1205,7 @@ MUTANTS: Final = (
         "kvstore/server/batch.py",
         "        if may_join and self._join_plain(connection, run):\n",
         "        if self._join_plain(connection, run):\n",
-        "tests/kvstore/test_pipelines.py::test_replies_when_requests_come_together_or_apart_are_the_same",
+        "tests/kvstore/server/test_pipelines.py::test_replies_when_requests_come_together_or_apart_are_the_same",
     ),
     # ---- Who gets in ----
     Mutant(
@@ -1214,7 +1214,7 @@ MUTANTS: Final = (
         "raft/transport/peer_auth.py",
         "        if must_prove or self.is_required():\n",
         "        if must_prove:\n",
-        "tests/raft/test_trust.py::test_greeting_when_the_secrets_differ_then_it_fails_if_a_proof_is_needed",
+        "tests/raft/transport/test_peer_auth.py::test_greeting_when_the_secrets_differ_then_it_fails_if_a_proof_is_needed",
     ),
     Mutant(
         "stranger-heard",
@@ -1222,7 +1222,7 @@ MUTANTS: Final = (
         "raft/transport/listener.py",
         "        if not hello.number and self.trust.is_required():\n",
         "        if False:\n",
-        "tests/raft/test_trust.py::test_listener_when_a_caller_proves_nothing_then_it_objects",
+        "tests/raft/transport/test_peer_auth.py::test_listener_when_a_caller_proves_nothing_then_it_objects",
     ),
     Mutant(
         "rules-skipped",
@@ -1230,7 +1230,7 @@ MUTANTS: Final = (
         "kvstore/server/batch.py",
         "        if not (way and client.may_all):",
         "        if not way:",
-        "tests/kvstore/test_access.py::test_request_when_it_takes_the_short_way_then_the_rules_hold_too",
+        "tests/kvstore/access/test_access_control.py::test_request_when_it_takes_the_short_way_then_the_rules_hold_too",
     ),
     Mutant(
         "names-taken-for-options",
@@ -1238,7 +1238,7 @@ MUTANTS: Final = (
         "kvstore/protocol/arguments.py",
         "        at = end\n",
         "        at += 1\n",
-        "tests/kvstore/test_users.py::test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_same",
+        "tests/kvstore/access/test_users.py::test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_same",
     ),
     Mutant(
         "password-in-the-log",
@@ -1246,7 +1246,7 @@ MUTANTS: Final = (
         "kvstore/access/users.py",
         "    return hashlib.sha256(password).hexdigest()\n",
         "    return password.decode()\n",
-        "tests/kvstore/test_users.py::test_password_when_compared_then_only_the_right_one_fits",
+        "tests/kvstore/access/test_users.py::test_password_when_compared_then_only_the_right_one_fits",
     ),
     # ---- Transactions and scripts ----
     Mutant(
@@ -1255,7 +1255,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "            if version != (0 if database.get(key) is None else database.version(key)):\n",
         "            if False:\n",
-        "tests/kvstore/test_transactions.py::test_exec_when_a_watched_key_has_changed_then_it_does_nothing",
+        "tests/kvstore/state/test_transactions.py::test_exec_when_a_watched_key_has_changed_then_it_does_nothing",
     ),
     Mutant(
         "script-on-another-state",
@@ -1263,7 +1263,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "if transaction.basis not in (None, (moment.revision, moment.now_ms)):",
         "if False:",
-        "tests/kvstore/test_scripts.py::test_script_that_was_overtaken_runs_again",
+        "tests/kvstore/scripts/test_scheduler.py::test_script_that_was_overtaken_runs_again",
     ),
     Mutant(
         "overlap-on-another-copy",
@@ -1271,7 +1271,7 @@ MUTANTS: Final = (
         "kvstore/scripts/row_sync.py",
         "before.left[1] == sent.last_id()",
         "True",
-        "tests/kvstore/test_scripts.py::test_scripts_that_overlap_see_what_those_before_them_have_written",
+        "tests/kvstore/scripts/test_scheduler.py::test_scripts_that_overlap_see_what_those_before_them_have_written",
     ),
     # ---- Long commands in parts ----
     Mutant(
@@ -1280,7 +1280,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "        if offset == begun.received_bytes:\n",
         "        if offset <= begun.received_bytes:\n",
-        "tests/raft/test_parts.py::test_part_counts_only_where_the_last_one_ended",
+        "tests/raft/core/test_chunks.py::test_part_counts_only_where_the_last_one_ended",
     ),
     Mutant(
         "end-without-its-parts",
@@ -1288,7 +1288,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "        return begun is not None and begun.received_bytes == begun.size_bytes\n",
         "        return begun is not None\n",
-        "tests/raft/test_parts.py::test_end_without_all_its_parts_does_nothing",
+        "tests/raft/core/test_chunks.py::test_end_without_all_its_parts_does_nothing",
     ),
     Mutant(
         "end-within-a-batch",
@@ -1296,7 +1296,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "takewhile(lambda entry: not _is_end(entry), entries[1:])",
         "entries[1:]",
-        "tests/raft/test_parts.py::test_result_depends_neither_on_batches_nor_on_a_restart",
+        "tests/raft/core/test_chunks.py::test_result_depends_neither_on_batches_nor_on_a_restart",
     ),
     Mutant(
         "parts-not-saved",
@@ -1304,7 +1304,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        self.parts = store.parts.saved()\n",
         "        self.parts = []\n",
-        "tests/kvstore/test_parts.py::test_state_that_is_saved_halfway_has_the_parts_until_their_end",
+        "tests/kvstore/state/test_chunks.py::test_state_that_is_saved_halfway_has_the_parts_until_their_end",
         seed=1,
     ),
     Mutant(
@@ -1313,7 +1313,7 @@ MUTANTS: Final = (
         "raft/requests/chunked_writes.py",
         "        pending.commands, pending.needs_stamp = rest, True  # it will be later by then\n",
         "        pending.commands = rest\n",
-        "tests/raft/test_long_writes.py::test_long_command_gets_the_time_of_its_end",
+        "tests/raft/requests/test_chunked_writes.py::test_long_command_gets_the_time_of_its_end",
     ),
     Mutant(
         "half-of-a-write-refused",
@@ -1321,7 +1321,7 @@ MUTANTS: Final = (
         "raft/requests/chunked_writes.py",
         "OutcomeUnknownError(text) if pending.results else BusyError(text)",
         "BusyError(text)",
-        "tests/raft/test_long_writes.py::test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth",
+        "tests/raft/requests/test_chunked_writes.py::test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth",
     ),
     Mutant(
         "long-write-of-a-caller-who-is-gone",
@@ -1329,7 +1329,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        for pending in self._long_writes.take_all():\n",
         "        for pending in ():\n",
-        "tests/raft/test_long_writes.py::test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes",
+        "tests/raft/requests/test_chunked_writes.py::test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes",
     ),
     Mutant(
         "parts-before-all-know-them",
@@ -1337,7 +1337,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        if is_long and self._machine.protocol >= PARTS_PROTOCOL:\n",
         "        if is_long:\n",
-        "tests/raft/test_long_writes.py::test_long_command_is_one_entry_until_all_members_know_parts",
+        "tests/raft/requests/test_chunked_writes.py::test_long_command_is_one_entry_until_all_members_know_parts",
     ),
     Mutant(
         "restore-without-long-commands",
@@ -1345,7 +1345,7 @@ MUTANTS: Final = (
         "kvstore/state/log_replay.py",
         "    store.parts.apply([entry], partial(_apply, store), restamped)\n",
         "    _apply(store, [entry])\n",
-        "tests/kvstore/test_parts.py::test_rescue_joins_parts_in_the_backup_with_those_in_the_log",
+        "tests/kvstore/state/test_chunks.py::test_rescue_joins_parts_in_the_backup_with_those_in_the_log",
     ),
     # ---- The library ----
     Mutant(
@@ -1371,7 +1371,7 @@ MUTANTS: Final = (
         "raft/requests/follower_reads.py",
         "if question is None or (reply.term, reply.number) != (question.term, question.number):",
         "if question is None:",
-        "tests/raft/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
+        "tests/raft/requests/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
     ),
     Mutant(
         "question-that-was-sent-already",
@@ -1379,7 +1379,7 @@ MUTANTS: Final = (
         "raft/requests/follower_reads.py",
         "        return self._number + 1\n",
         "        return self._number + (self._question is None)\n",
-        "tests/raft/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
+        "tests/raft/requests/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
         seed=13,
     ),
     # ---- Writes through any node ----
@@ -1390,7 +1390,7 @@ MUTANTS: Final = (
         "            self._term, self._number, self._stream = core.term, 0, 0\n",
         "            self._term, self._number, self._stream = core.term, 0, 0\n"
         "            writes._lose(core.term)\n",
-        "tests/raft/test_forwarding.py::test_parcel_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard",
+        "tests/raft/requests/test_forwarding.py::test_parcel_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard",
         seed=2,
     ),
     Mutant(
@@ -1399,7 +1399,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "        if number == taken + 1 and proposal.stream == stream:\n",
         "        if 0 < number <= taken + 1 and proposal.stream == stream:\n",
-        "tests/raft/test_forwarding.py::test_leader_takes_each_number_once_and_in_order",
+        "tests/raft/requests/test_forwarding.py::test_leader_takes_each_number_once_and_in_order",
         seed=1,
     ),
     Mutant(
@@ -1408,7 +1408,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "        if self._core.role is not Role.LEADER or proposal.term != self._core.term:\n",
         "        if self._core.role is not Role.LEADER or proposal.term > self._core.term:\n",
-        "tests/raft/test_forwarding.py::test_leader_takes_only_what_is_for_its_own_term",
+        "tests/raft/requests/test_forwarding.py::test_leader_takes_only_what_is_for_its_own_term",
         seed=78,
     ),
     Mutant(
@@ -1417,7 +1417,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "            self._stream += 1\n",
         "            pass\n",
-        "tests/raft/test_forwarding.py::test_parcel_when_its_link_breaks_then_it_is_taken_once",
+        "tests/raft/requests/test_forwarding.py::test_parcel_when_its_link_breaks_then_it_is_taken_once",
         seed=21,
     ),
     Mutant(
@@ -1426,7 +1426,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "                if entry.data.startswith(boot):\n",
         "                if entry.data:\n",
-        "tests/raft/test_writes.py::test_parcel_when_another_mark_is_applied_then_it_is_still_on_its_way",
+        "tests/raft/requests/test_pending_writes.py::test_parcel_when_another_mark_is_applied_then_it_is_still_on_its_way",
         seed=1,
     ),
     Mutant(
@@ -1443,7 +1443,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
-        "tests/raft/test_writes.py::test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others",
+        "tests/raft/requests/test_pending_writes.py::test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others",
         seed=13,
     ),
     Mutant(
@@ -1452,7 +1452,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        pending.error = error if not pending.results else OutcomeUnknownError(str(error))\n",
         "        pending.error = error\n",
-        "tests/raft/test_writes.py::test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unknown",
+        "tests/raft/requests/test_pending_writes.py::test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unknown",
     ),
     Mutant(
         "received-state-says-not-done",
@@ -1460,7 +1460,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         '            pending.error = OutcomeUnknownError("another node\'s state has it, if it was done")\n',
         "            pending.error = RaftError()\n",
-        "tests/raft/test_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
+        "tests/raft/requests/test_pending_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
         seed=1,
     ),
     Mutant(
@@ -1469,7 +1469,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        while position and self._placed[position - 1].term > term:\n",
         "        while position and self._placed[position - 1].term > term + 99:\n",
-        "tests/raft/test_writes.py::test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered",
+        "tests/raft/requests/test_pending_writes.py::test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered",
         seed=4,
     ),
     Mutant(
@@ -1478,7 +1478,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        pending.needs_stamp = True  # the time that it says is old by now\n",
         "",
-        "tests/raft/test_writes.py::test_write_that_has_waited_is_to_say_anew_what_time_it_is",
+        "tests/raft/requests/test_pending_writes.py::test_write_that_has_waited_is_to_say_anew_what_time_it_is",
     ),
     Mutant(
         "read-index-of-an-earlier-leader",
@@ -1494,7 +1494,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "(entry.term, entry.index) == (placed[0].term, placed[0].next)",
         "entry.index == placed[0].next",
-        "tests/raft/test_writes.py::test_write_when_another_leaders_entry_stands_in_its_place_then_that_is_not_its_result",
+        "tests/raft/requests/test_pending_writes.py::test_write_when_another_leaders_entry_stands_in_its_place_then_that_is_not_its_result",
     ),
     # ---- Clients that wait for an element ----
     Mutant(
@@ -1503,7 +1503,7 @@ MUTANTS: Final = (
         "kvstore/feeds/blocking/blocked_clients.py",
         "        self.is_sure = False  # the node has all that was written before it came\n",
         "        self.is_sure = True\n",
-        "tests/kvstore/test_waiting.py::"
+        "tests/kvstore/feeds/blocking/test_blocked_clients.py::"
         "test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new",
     ),
     Mutant(
@@ -1512,7 +1512,7 @@ MUTANTS: Final = (
         "kvstore/feeds/blocking/wait_queues.py",
         "                left = count(keys, key, queue, coming)\n",
         "                left = 99 * count(keys, key, queue, coming)\n",
-        "tests/kvstore/test_waiting.py::"
+        "tests/kvstore/feeds/blocking/test_blocked_clients.py::"
         "test_many_who_wait_and_one_element_then_one_request_is_in_the_log",
     ),
     Mutant(
@@ -1521,7 +1521,7 @@ MUTANTS: Final = (
         "kvstore/feeds/blocking/blocked_clients.py",
         "                if serving.concerns(reads):\n",
         "                if False:\n",
-        "tests/kvstore/test_waiting.py::test_element_on_its_way_to_a_client_then_others_do_not_see_it",
+        "tests/kvstore/feeds/blocking/test_blocked_clients.py::test_element_on_its_way_to_a_client_then_others_do_not_see_it",
     ),
     Mutant(
         "unread-element-lost",
@@ -1529,7 +1529,7 @@ MUTANTS: Final = (
         "kvstore/service/unacked_pops.py",
         "            if was_reset or not (delivery.is_settled or self._link.has_arrived()):\n",
         "            if not (delivery.is_settled or self._link.has_arrived()):\n",
-        "tests/kvstore/test_deliveries.py::test_reply_that_is_not_read_then_the_element_goes_back",
+        "tests/kvstore/feeds/blocking/test_pop_acks.py::test_reply_that_is_not_read_then_the_element_goes_back",
     ),
     Mutant(
         "unknown-delivery-kept",
@@ -1537,7 +1537,7 @@ MUTANTS: Final = (
         "kvstore/feeds/blocking/pop_acks.py",
         "            return name not in self._known\n",
         "            return False\n",
-        "tests/kvstore/test_deliveries.py::"
+        "tests/kvstore/feeds/blocking/test_pop_acks.py::"
         "test_delivery_that_this_node_does_not_know_then_the_element_goes_back",
     ),
     # ---- Clients that keep what they read ----
@@ -1547,7 +1547,7 @@ MUTANTS: Final = (
         "kvstore/feeds/tracking/tracker.py",
         "            if reader is None or cache.awaits_reply or not cache.has_ended:\n",
         "            if reader is None or not cache.has_ended:\n",
-        "tests/kvstore/test_tracking.py::"
+        "tests/kvstore/feeds/tracking/test_tracker.py::"
         "test_change_when_a_reply_is_on_its_way_then_it_is_told_after_that",
     ),
     Mutant(
@@ -1556,7 +1556,7 @@ MUTANTS: Final = (
         "kvstore/service/service.py",
         "        self.feeds.tracking.end_all()\n",
         "",
-        "tests/kvstore/test_tracking.py::"
+        "tests/kvstore/feeds/tracking/test_tracker.py::"
         "test_node_when_it_hears_no_primary_then_its_clients_drop_everything_once",
     ),
     Mutant(
@@ -1565,7 +1565,7 @@ MUTANTS: Final = (
         "kvstore/feeds/tracking/redirects.py",
         "                if its is not None and its.count >= int(count):\n",
         "                if its is not None:\n",
-        "tests/kvstore/test_tracking_redirects.py::"
+        "tests/kvstore/feeds/tracking/test_redirects.py::"
         "test_message_that_is_lost_then_the_target_is_cut_off",
     ),
     # ---- Time ----
@@ -1575,7 +1575,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/execution_context.py",
         "            raise ExpiredKeysError\n",
         "            return True\n",
-        "tests/kvstore/test_store.py::test_read_when_a_key_is_due_asks_for_a_stamp",
+        "tests/kvstore/state/test_store.py::test_read_when_a_key_is_due_asks_for_a_stamp",
         seed=7,
     ),
     Mutant(
@@ -1600,7 +1600,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        now_ms = self.last_stamp_ms = max(self.last_stamp_ms, stamp_ms)\n",
         "        self.last_stamp_ms = max(self.last_stamp_ms, now_ms := stamp_ms)\n",
-        "tests/kvstore/test_store.py::test_stamp_when_it_goes_backwards_counts_as_the_last_one",
+        "tests/kvstore/state/test_store.py::test_stamp_when_it_goes_backwards_counts_as_the_last_one",
     ),
     Mutant(
         "purge-of-another-deadline",
@@ -1608,7 +1608,7 @@ MUTANTS: Final = (
         "kvstore/data/keys.py",
         "        if keys.deadline(key) == int(deadline) and not keys.is_alive(key):\n",
         "        if int(deadline) <= keys.moment.now_ms and keys.deadline(key) is not None:\n",
-        "tests/kvstore/test_store.py::test_purge_when_the_deadline_is_exactly_the_named_one_deletes",
+        "tests/kvstore/state/test_store.py::test_purge_when_the_deadline_is_exactly_the_named_one_deletes",
     ),
     Mutant(
         "moments-come-back",
@@ -1616,7 +1616,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "                database.end_moments()",
         "                pass",
-        "tests/kvstore/test_agreement.py::test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given",
+        "tests/kvstore/state/test_levels.py::test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given",
     ),
     Mutant(
         "deadlines-forgotten",
@@ -1624,7 +1624,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "        for key, deadline in self._deadlines.items():\n",
         "        for key, deadline in ():\n",
-        "tests/kvstore/test_store.py::test_due_when_deadlines_were_tidied_up_still_names_the_rest",
+        "tests/kvstore/state/test_store.py::test_due_when_deadlines_were_tidied_up_still_names_the_rest",
     ),
     Mutant(
         "clock-of-the-primary",
@@ -1632,7 +1632,7 @@ MUTANTS: Final = (
         "raft/apply/cluster_clock.py",
         "        return int(self._steady() + self._ahead_ms)\n",
         "        return max(self._wall(), self._last_stamp_ms)\n",
-        "tests/raft/test_clock.py::test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before",
+        "tests/raft/apply/test_cluster_clock.py::test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before",
         seed=5,
     ),
     Mutant(
@@ -1641,7 +1641,7 @@ MUTANTS: Final = (
         "raft/apply/cluster_clock.py",
         "median_low([self._wall() - steady, *walls_ms])",
         "(self._wall() - steady)",
-        "tests/raft/test_clock.py::test_time_after_all_were_down_is_the_median_of_what_the_wall_clocks_say",
+        "tests/raft/apply/test_cluster_clock.py::test_time_after_all_were_down_is_the_median_of_what_the_wall_clocks_say",
     ),
     # ---- Programs of different versions ----
     Mutant(
@@ -1666,7 +1666,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        _require_program(self.agreement.level, self.agreement.version)\n",
         "",
-        "tests/kvstore/test_on_raft.py::test_restart_with_a_program_that_knows_less_than_the_state_then_it_says_so_and_does_not_lead",
+        "tests/kvstore/state/test_on_raft.py::test_restart_with_a_program_that_knows_less_than_the_state_then_it_says_so_and_does_not_lead",
     ),
     Mutant(
         "entries-of-many-commands-too-early",
@@ -1674,7 +1674,7 @@ MUTANTS: Final = (
         "kvstore/state/entry_payload.py",
         "    if level == 1:\n",
         "    if level == 0:\n",
-        "tests/kvstore/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
+        "tests/kvstore/server/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
     ),
     Mutant(
         "hash-of-two-levels",
@@ -1682,7 +1682,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "        self._record_hash = _record_hash\n        self.hash = self.recompute_hash()\n",
         "        self._record_hash = _record_hash\n",
-        "tests/kvstore/test_agreement.py::test_level_when_it_rises_then_the_hash_covers_the_older_keys_too",
+        "tests/kvstore/state/test_levels.py::test_level_when_it_rises_then_the_hash_covers_the_older_keys_too",
         seed=9,
     ),
     # ---- Replicas of other makers ----
@@ -1692,7 +1692,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        elif not mark:  # a heartbeat begins none: this node does not know the offset\n",
         "        else:\n",
-        "tests/kvstore/test_stream_writer.py::test_node_that_lacks_the_offset_does_not_guess_it",
+        "tests/kvstore/feeds/psync/test_stream_writer.py::test_node_that_lacks_the_offset_does_not_guess_it",
     ),
     Mutant(
         "replica-stream-restored",
@@ -1700,7 +1700,7 @@ MUTANTS: Final = (
         "kvstore/state/state_machine.py",
         'header._replace(membership=b"", membership_index=0, stream=None)',
         'header._replace(membership=b"", membership_index=0)',
-        "tests/kvstore/test_stream_writer.py::test_restored_backup_has_no_stream",
+        "tests/kvstore/feeds/psync/test_stream_writer.py::test_restored_backup_has_no_stream",
     ),
     # ---- The simulated driver and disk, to show that the simulation would notice ----
     Mutant(

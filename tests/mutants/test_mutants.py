@@ -86,7 +86,7 @@ LOG = Mutant(
     "raft/core/log.py",
     "        return (last_term, last_index) >= (self.last_term, self.last_index)\n",
     "",
-    "tests/raft/test_log.py::test_up_to_date_compares_last_terms_then_lengths",
+    "tests/raft/core/test_log.py::test_up_to_date_compares_last_terms_then_lengths",
 )
 CORE = Mutant(
     "quick",

@@ -31,7 +31,7 @@ NOT_RUN: Final = {
     r"-m pytest|\npip install \.\n": "tests/test_readme.py and tests/test_packaging.py install",
     r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
     r"^\S+ javascript": "needs npm; tests/libraries has ioredis",
-    r"prometheus-redis-exporter": "another program; tests/kvstore/test_info.py has its fields",
+    r"prometheus-redis-exporter": "another program; tests/kvstore/handlers/test_info.py has its fields",
     r"^\S+ \n( *\+-| machine |data/cluster|identity\.json)": "a picture, or a list of files",
     r"^\S+ \n(Starting KV|write  5|\d+ keys copied|node2 lacks|slow writes|\{\"key)": "output",
 }

@@ -38,10 +38,10 @@ UNREACHABLE = [
     r'raise TypeError\(f"not a message for the core',  # the driver handles other messages itself
     # The core asks the log for no entry that it does not have.
     "if not self.first_index - 1 <= index <= self.last_index:",
-    # Only a disk that forgets what it synced gets here; tests/raft/test_core.py simulates one.
+    # Only a disk that forgets what it synced gets here; tests/raft/core/test_paper_rules.py simulates one.
     r"if reply.round > progress.matched_round:",
     "def _note_loss|def troubles|def _loss",
-    # Messages that no server sends which keeps to the protocol; tests/raft/test_core.py makes them
+    # Messages that no server sends which keeps to the protocol; tests/raft/core/test_paper_rules.py makes them
     # up.
     "if self.leader_id not in .None, sender.:|if message.prev_index >= base and",
     "if entry.index <= self.log.commit_index:|if reply.match_index > self.log.last_index or",

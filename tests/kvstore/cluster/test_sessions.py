@@ -1,0 +1,117 @@
+"""Sessions as clients meet them: both languages, other people's libraries, nodes that are killed.
+
+What the state machine does with them is in ``tests/kvstore/state/test_sessions.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.cluster import SHORT_TIMERS, Answer, Cluster, LineConnection
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[Cluster]:
+    """One node that leads itself."""
+    with Cluster(*SHORT_TIMERS, nodes=1) as cluster:
+        yield cluster
+
+
+# ---- Two languages -----------------------------------------------------------------------------
+
+
+def test_lines_when_a_serial_comes_again_then_the_same_answer_and_version(single: Cluster) -> None:
+    """A person with ``nc`` sees the fields of the command itself, as they were the first time."""
+    with LineConnection(single.address("node1")) as connection:
+        session = connection.ask("SESSION OPEN")["session"]
+        assert session < 2**53  # more would come back changed from a client in JavaScript
+
+        first = connection.ask(f'SESSION DO {session} 1 1 SET k {{"a":  "b c"}}')
+        assert connection.ask("GET k") == first | {"value": {"a": "b c"}}
+        connection.ask("SET k other")
+        assert connection.ask(f'session do {session} 1 1 set k {{"a":  "b c"}}') == first
+        assert connection.ask("GET k")["value"] == "other"
+        assert connection.ask(f"SESSION DO {session} 2 2 DELETE k") == {
+            "status": "OK",
+            "deleted": 1,
+        }
+        assert connection.ask(f"SESSION DO {session} 2 2 DELETE k")["deleted"] == 1
+        assert connection.ask(f"SESSION DO {session} 1 1 DELETE k")["code"] == "FORGOTTEN"
+        assert connection.ask(f"SESSION CLOSE {session}") == {"status": "OK", "closed": 1}
+        assert connection.ask(f"SESSION DO {session} 3 3 DELETE k")["code"] == "NO_SESSION"
+
+
+def test_memory_when_full_then_a_session_may_be_opened_to_delete_under() -> None:
+    """The command that the session runs decides what the write may do."""
+    with (
+        Cluster("--max-memory", "20kb", nodes=1) as cluster,
+        LineConnection(cluster.address("node1")) as connection,
+    ):
+        assert connection.ask(f"SET k {'x' * 30_000}")["status"] == "OK"
+        session = connection.ask("SESSION OPEN")["session"]
+
+        refused = connection.ask(f"SESSION DO {session} 1 1 SET l v")
+        assert refused["code"] == "OUT_OF_MEMORY"
+        assert connection.ask(f"SESSION DO {session} 2 2 DELETE k")["deleted"] == 1
+        assert connection.ask(f"SESSION DO {session} 3 3 SET l v")["status"] == "OK"
+
+
+# ---- Several nodes -----------------------------------------------------------------------------
+
+
+def test_serial_when_it_comes_again_to_the_next_primary_then_the_same_answer(
+    trio: Cluster,
+) -> None:
+    """Every node knows what was done, not just the one that did it."""
+    old = trio.primary()
+    others = trio.others(old)
+    with trio.resp(others[0]) as connection:
+        session = connection.ask("SESSION", "OPEN")
+    answers: dict[str, Answer] = {}
+    requests = [
+        f"SESSION DO {session} 1 1 INCR once",
+        f"SESSION DO {session} 2 1 APPEND once x",
+        f"SESSION DO {session} 3 1 SET once-too a value",
+        f"SESSION DO {session} 4 1 INCR once",
+    ]
+    for request in requests:
+        answers[request] = trio.ask(old, request)
+    assert answers[requests[3]]["code"] == "BAD_REQUEST"
+
+    trio.kill(old)
+    new = trio.primary(among=others)
+    for request in requests:
+        assert trio.ask(new, request) == answers[request]
+
+    trio.heal()
+    trio.kill(*trio.node_ids)  # what is known comes from the disks
+    trio.heal()
+    for request in requests:
+        assert trio.ask(trio.primary(), request) == answers[request]
+    assert trio.ask(trio.primary(), "GET once")["value"] == "1x"
+    trio.in_step()
+
+
+def test_client_when_writes_have_an_expiry_then_a_failover_repeats_and_drops_none(
+    trio: Cluster,
+) -> None:
+    """The client sends these as transactions in its session, first to a node that does not lead."""
+    old = trio.primary()
+    with trio.client() as client, client.in_database(3) as other:
+        version = other.cas("session", {"user": 1}, 0, ttl_s=1000)
+        assert [client.incr("logins", ttl_s=1000) for _ in range(3)] == [1, 2, 3]
+
+        trio.kill(old)
+        assert client.incr("logins", ttl_s=1000) == 4
+        other.cas("session", {"user": 2}, version, keep_ttl=True)
+
+        for kept in (client.ttl("logins"), other.ttl("session")):
+            assert kept is not None
+            assert 900 < kept < 1000
+        assert other.get("session") == {"user": 2}
+    trio.heal()
+    trio.in_step()

@@ -1,0 +1,115 @@
+"""The line language: how keys, values and whole replies look in a line."""
+
+from __future__ import annotations
+
+import json
+import math
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.commands.text_protocol import (
+    JSON_BYTES_MAX,
+    JSONText,
+    encode_line,
+    line_key,
+    line_value,
+)
+from kvstore.errors import BusyError
+from kvstore.protocol.replies import OK, Reply, Verbatim
+from tests.kvstore.protocol.test_json_values import NUMBER_TEXTS
+
+
+@pytest.mark.parametrize(
+    ("reply", "shown"),
+    [
+        (b'{"a": 1}', '{"a": 1}'),
+        (b'{"price": 10.00, "price":  1E3}', '{"price": 10.00, "price":  1E3}'),
+        (b'{\r\n  "a": ["\\n"]\n}\n', '{    "a": ["\\n"] } '),
+        (b"7", "7"),
+        (b"1.10", "1.10"),
+        (b"1e3", '"1e3"'),
+        (b"9" * 5000, '"%s"' % ("9" * 5000)),
+        (b"[1e999]", '"[1e999]"'),
+        (b"[NaN]", '"[NaN]"'),
+        (b'"caf\\u00e9 \\ud800"', '"caf\\u00e9 \\ud800"'),
+        (b"plain\n", '"plain\\n"'),
+        (b"\xff\x00", '{"base64": "/wA="}'),
+        (b'{"base64": "/wA="}', '"{\\"base64\\": \\"/wA=\\"}"'),
+        ([b"1", None, 7, OK, []], '[1, null, 7, "OK", []]'),
+        ({b"k": Verbatim("text"), b"1": b"[1,2]"}, '{"k": "text", "1": [1,2]}'),
+        ([BusyError("later")], '[{"code": "BUSY", "message": "later"}]'),
+    ],
+)
+def test_line_value_when_shown_then_json_as_stored_or_text_or_base64(
+    reply: Reply, shown: str
+) -> None:
+    """An object that has only "base64" always means bytes that are not UTF-8."""
+    assert line_value(reply) == shown
+
+
+# Documents as a program or a person may write them: odd numbers, blanks, keys that occur twice.
+DOCUMENTS = st.recursive(
+    NUMBER_TEXTS.filter(lambda text: math.isfinite(float(text))) | st.text().map(json.dumps),
+    lambda part: (
+        st.lists(part, max_size=4).map(lambda parts: f"[{', '.join(parts)} ]")
+        | st.lists(part, max_size=4).map(
+            lambda parts: "{" + ",\n".join(f'"a": {part}' for part in parts) + "\r\n}"
+        )
+    ),
+).filter(lambda text: text[0] in "[{")
+
+
+@pytest.mark.proof
+@given(DOCUMENTS)
+def test_document_when_shown_in_a_line_then_stands_there_byte_for_byte(document: str) -> None:
+    """Only its line breaks become blanks. They are never within a string."""
+    line = encode_line({"value": line_value(document.encode())})
+
+    shown = document.replace("\r", " ").replace("\n", " ")
+    assert line.decode() == f'{{"value": {shown}}}\n'
+
+
+def test_line_value_when_very_large_then_text_even_if_it_is_json() -> None:
+    """While Python reads a large document as JSON, no other thread of the node runs."""
+    digits = JSON_BYTES_MAX // 2
+    document, larger = b"[%b]" % (b" " * (JSON_BYTES_MAX - 2)), b'"%b"' % (b"1" * digits)
+
+    assert line_value(document) == document.decode()
+    assert line_value(document + b" ") == json.dumps(document.decode() + " ")
+    assert line_value([larger, b"1"]) == f"[{larger.decode()}, 1]"
+    assert json.loads(line_value([larger, larger, b"1"])) == [larger.decode(), larger.decode(), "1"]
+
+
+def test_line_key_when_it_looks_like_json_then_still_text() -> None:
+    """Keys are names: the key ``1`` is not a number."""
+    assert [line_key(key) for key in (b"1", b"a b", b"\xff")] == ["1", "a b", {"base64": "/w=="}]
+
+
+@pytest.mark.slow
+@given(st.dictionaries(st.text(), st.binary(max_size=20) | st.text(), max_size=4))
+def test_line_when_encoded_then_one_line_of_json(values: dict[str, bytes | str]) -> None:
+    """Whatever is in the values, the reply is one line that any JSON reader takes."""
+    fields = {
+        name: line_value(value) if isinstance(value, bytes) else value
+        for name, value in values.items()
+    }
+
+    line = encode_line(fields)
+
+    assert line.endswith(b"\n")
+    assert line.count(b"\n") == 1
+    assert json.loads(line) == {
+        name: json.loads(field) if isinstance(field, JSONText) else field
+        for name, field in fields.items()
+    }
+
+
+def test_line_when_text_is_not_ascii_then_readable() -> None:
+    """Text is written as UTF-8. Only a lone surrogate is escaped."""
+    assert (
+        encode_line({"status": "OK", "value": "\u00e9"})
+        == b'{"status": "OK", "value": "\xc3\xa9"}\n'
+    )
+    assert encode_line({"value": "\ud800"}) == b'{"value": "\\ud800"}\n'

@@ -1,0 +1,110 @@
+"""Sorted sets, compared with dicts."""
+
+from __future__ import annotations
+
+import random
+import re
+from math import inf
+from pathlib import Path
+
+import pytest
+
+from benchmarks.blocks import new_store, write
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.zset.sorted_set import SortedSet
+from tests.kvstore.data.engine.test_blocks import check_blocks
+from tests.support.states import flush, load, open_db, write_lines
+
+_SCORES = (-inf, -1e300, -2.5, -1.0, -5e-324, -0.0, 0.0, 5e-324, 0.1, 1.0, 2.0, 3.5, 1e300, inf)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_sorted_set_holds_what_a_dict_does(seed: int) -> None:
+    chance = random.Random(seed)
+    blocks, parts, expected = Blocks(17), (b"", b""), dict[bytes, float]()
+    for step in range(chance.choice((30, 300, 3000))):
+        members = SortedSet(blocks, parts)
+        member, score = b"\xff%d" % chance.randrange(500), chance.choice(_SCORES)
+        if chance.random() < 0.7:
+            assert members.put(member, score) == expected.get(member)
+            expected[member] = score
+        else:
+            assert members.remove(member) == (expected.pop(member, None) is not None)
+        if step % 97 == 0:
+            pairs = sorted(expected.items(), key=lambda pair: (pair[1], pair[0]))
+            start, stop = sorted(chance.choices(range(len(pairs) + 1), k=2))
+            assert members.slice(start, stop) == pairs[start:stop]
+            assert [members.rank(name) for name, _ in pairs] == [*range(len(pairs))]
+            assert members.count_below(score) == sum(each < score for _, each in pairs)
+            assert members.count_below(score, or_equal=True) == sum(s <= score for _, s in pairs)
+            if chance.random() < 0.3:
+                members.delete(start, stop)
+                expected = dict(pairs[:start] + pairs[stop:])
+            some = {b"\xff%d" % number: chance.choice(_SCORES) for number in range(0, 500, 7)}
+            moved = [name for name in some.keys() & expected if expected[name] != some[name]]
+            assert members.put_all(some) == (len(some.keys() - expected), len(moved))
+            expected |= some
+            assert {name: members.score(name) for name in expected} == expected
+            assert len(members) == len(expected)
+            check_blocks(blocks)
+        parts = members.parts
+    SortedSet(blocks, parts).delete(0, len(expected))
+
+    assert {*blocks} <= {b""}, "only the count of ids is left"
+
+
+@pytest.mark.slow
+def test_names_are_found_at_any_size() -> None:
+    """Also if the scores differ, as long as they rise with the names."""
+    for count, step in ((5, 0), (5, 1), (1000, 0), (1000, 1)):
+        members = SortedSet(Blocks(17))
+        members.fill((b"%04d" % number, step * number) for number in range(count))
+
+        assert [members.count_before(b"%04d" % number) for number in range(count)] == [
+            *range(count)
+        ]
+        assert members.count_before(b"0003", or_equal=True) == 4
+        assert members.count_before(b"x") == count
+
+
+def test_sorted_set_when_filled_then_it_is_as_if_members_had_come_one_by_one() -> None:
+    pairs = [(b"%d" % number, _SCORES[number % len(_SCORES)]) for number in range(1000)]
+    filled, other = SortedSet(Blocks(17)), SortedSet(Blocks(17))
+    filled.fill(pairs)
+    for pair in pairs:
+        other.put(*pair)
+
+    assert filled.slice(0, 1000) == other.slice(0, 1000)
+
+
+_WRITES = (
+    *("ZADD {key} {score} {member} {score} {member}", "ZADD {key} GT {score} {member}"),
+    *("ZINCRBY {key} 0.1 {member}", "ZREM {key} {member} {member}", "ZPOPMIN {key} {count}"),
+    *("ZREMRANGEBYSCORE {key} {score} {score}", "ZREMRANGEBYRANK {key} {count} 30"),
+    *("ZUNIONSTORE {key} 2 {key} {key} WEIGHTS 1 0.1", "ZINTERSTORE {key} 2 {key} {key}"),
+    *("ZDIFFSTORE {key} 2 {key} {key}", "ZRANGESTORE {key} {key} {count} -1"),
+    *("COPY {key} {key} REPLACE", "RENAME {key} {key}"),
+)
+_WORDS = {"key": "aabc", "score": range(99), "member": range(999), "count": range(9)}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) -> None:
+    """What a command does may depend on nothing that is not on the disk."""
+    chance = random.Random(seed)
+    store = new_store()
+    for key in (b"a", b"b"):
+        pairs = ((b"%d" % chance.randrange(99), b"%d" % chance.randrange(999)) for _ in range(700))
+        write(store, b"ZADD", key, *(word for pair in pairs for word in pair))
+    with open_db(tmp_path) as db:
+        flush(store, db)
+    restarted = load(tmp_path)
+    for _ in range(300):
+        line = re.sub(
+            "{(.*?)}", lambda match: str(chance.choice(_WORDS[match[1]])), chance.choice(_WRITES)
+        )
+        write_lines(store, line)
+        write_lines(restarted, line)
+        assert restarted.state_hash == store.state_hash, line
+    assert store.state_hash == store.recompute_state_hash()

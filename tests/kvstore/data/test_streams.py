@@ -1,0 +1,245 @@
+"""Streams: what the differential test can't ask, as Redis answers by its clock."""
+
+from __future__ import annotations
+
+import random
+import re
+from pathlib import Path
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.data.dump import encode_dump
+from kvstore.data.engine.blocks import Blocks
+from kvstore.data.rdb.serialization import Group, Pending, StreamValue
+from kvstore.data.stream.entries import Entries, Entry
+from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
+from kvstore.protocol.replies import OK, Reply
+from kvstore.state.store import KeyValueStore
+from kvstore.version import IDLE_TIMES_LEVEL
+from tests.kvstore.data.engine.test_blocks import check_blocks
+from tests.support.states import NOW, flush, load, open_db, read_one, write, write_lines
+
+
+def _id(chance: random.Random) -> int:
+    return chance.getrandbits(chance.randrange(129))
+
+
+def test_packed_ids_are_in_the_order_of_ids() -> None:
+    chance = random.Random(1)
+    ids = sorted({0, 1, ID_MAX, *(_id(chance) for _ in range(1000))})
+    names = [*map(pack_id, ids)]
+
+    assert names == sorted(names)
+    assert [*map(unpack_id, names)] == ids
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
+def test_entries_are_those_that_a_list_has(seed: int) -> None:
+    """Whatever their names and values are, and whichever are deleted."""
+    chance = random.Random(seed)
+    texts = (b"", b"name", b"age", b"\xfd\xfe\xff", b"x" * 600)
+    blocks, number, expected = Blocks(17), 0, list[Entry]()
+    entries = Entries(blocks)
+    for _ in range(chance.choice((30, 300, 3000))):
+        if chance.random() < 0.8 or not expected:
+            number += 1 + chance.getrandbits(chance.choice((1, 8, 70)))
+            words = [b"%b%d" % (chance.choice(texts), chance.randrange(5)) for _ in range(4)]
+            entries.append(number, words)
+            expected.append((number, words))
+        else:
+            entries.discard([expected.pop(chance.randrange(len(expected)))[0]])
+        entries = Entries(blocks, entries.part, entries.layouts)
+    check_blocks(blocks)
+    first, last = sorted((chance.randrange(number), chance.randrange(number)))
+    inside = [entry for entry in expected if first <= entry[0] <= last]
+
+    assert [*entries.between(0, ID_MAX)] == expected
+    assert [*entries.between(first, last)] == inside
+    assert [*entries.between(first, last, latest_first=True)] == inside[::-1]
+    assert entries.count_before(first) == sum(entry[0] < first for entry in expected)
+
+
+_WRITES = (
+    *["XADD {key} * {field} {id}"] * 9,
+    *("XADD {key} MAXLEN ~ 300 * {field} {id}", "XADD {key} MAXLEN 300 * {field} {id}"),
+    *("XDEL {key} {id} {id}", "XTRIM {key} MINID {id}", "COPY {key} {key} REPLACE"),
+    *("XGROUP CREATE {key} {group} {id} MKSTREAM", "XGROUP SETID {key} {group} {id}"),
+    *["XREADGROUP GROUP {group} {consumer} COUNT {count} STREAMS {key} >"] * 3,
+    "XREADGROUP GROUP {group} {consumer} COUNT {count} STREAMS {key} {id}",
+    *("XACK {key} {group} {id} {id} {id}", "XCLAIM {key} {group} {consumer} 0 {id} {id} FORCE"),
+    *("XAUTOCLAIM {key} {group} {consumer} 0 {id}", "XGROUP DELCONSUMER {key} {group} {consumer}"),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) -> None:
+    """What a command does may depend on nothing that is not on the disk."""
+    chance = random.Random(seed)
+    ids = [f"{NOW}-{number}" for number in range(900)]
+    words = {"key": "ab", "group": "gh", "consumer": "cde", "field": "fff", "id": ids}
+    words["count"] = [*map(str, (1, 9, 99))]
+
+    def line() -> str:
+        template = chance.choice(_WRITES)
+        return re.sub("{(.*?)}", lambda match: chance.choice(words[match[1]]), template)
+
+    store = new_store()
+    write_lines(store, *(line() for _ in range(1500)))
+    with open_db(tmp_path) as db:
+        flush(store, db)
+    restarted = load(tmp_path)
+    for _ in range(300):
+        command = line()
+        write_lines(store, command)
+        write_lines(restarted, command)
+        assert restarted.state_hash == store.state_hash, command
+    assert store.state_hash == store.recompute_state_hash()
+
+
+def test_new_entry_leaves_the_row_of_its_stream_alone() -> None:
+    """A row that stays the same is quickly written, however many groups and layouts are in it."""
+    store = new_store()
+    write(store, b"XADD", b"a", b"*", b"field", b"x" * 5000)
+    value = store.keys.held(b"a")
+    write(store, b"XADD", b"a", b"*", b"field", b"y")
+
+    assert store.keys.held(b"a") is value
+
+
+def test_count_of_all_entries_goes_on_beyond_the_highest_that_a_client_sets() -> None:
+    """Each node would end for good if an entry of the log could not be applied."""
+    store = new_store()
+    write(store, b"XADD", b"a", b"1-1", b"field", b"x")
+    write(store, b"XDEL", b"a", b"1-1")
+    write(store, b"XSETID", b"a", b"5-0", b"ENTRIESADDED", b"%d" % (2**63 - 1))
+    for number in range(6, 9):
+        write(store, b"XADD", b"a", b"%d-1" % number, b"field", b"x")
+        write(store, b"XDEL", b"a", b"%d-1" % number)
+    stream = encode_dump(StreamValue([], 5 << 64, 0, 2**63, []))
+
+    assert write(store, b"RESTORE", b"b", b"0", stream) is OK
+
+
+def test_entries_of_one_millisecond_get_ids_that_rise() -> None:
+    store = new_store()
+    ids = [write(store, b"XADD", b"s", b"*", b"a", b"1") for _ in range(3)]
+
+    assert ids == [b"%d-%d" % (NOW, number) for number in range(3)]
+
+
+def test_approximate_trimming_removes_as_many_as_redis_does() -> None:
+    """Its own tests ask for these numbers. Long entries take much memory, so they go at once."""
+    store = new_store()
+    write_lines(store, *["XADD s MAXLEN ~ 555 * item 1"] * 1000)
+    write_lines(store, *[f"XADD long MAXLEN ~ 5 * item {'x' * 2000}"] * 10)
+    trims = [f"XTRIM s MAXLEN {threshold}" for threshold in ("= 600", "= 555", "~ 444", "~ 400")]
+
+    assert [write(store, *line.encode().split()) for line in trims] == [0, 45, 55, 100]
+    assert write(store, b"XTRIM", b"long", b"MAXLEN", b"0") == 5
+
+
+# ---- Idle times --------------------------------------------------------------------------------
+
+TEN_MINUTES_MS = 600_000
+
+
+def store_with_work(level: int = IDLE_TIMES_LEVEL) -> KeyValueStore:
+    """At NOW, ann and bob each got an entry of the stream s."""
+    store = KeyValueStore()
+    write(store, b"LEVEL", b"%d" % level, b"test")
+    write_lines(store, "XADD s 1-1 a 1", "XADD s 1-2 a 2", "XGROUP CREATE s g 0")
+    for consumer in (b"ann", b"bob"):
+        write(store, *b"XREADGROUP GROUP g".split(), consumer, *b"COUNT 1 STREAMS s >".split())
+    return store
+
+
+def look(store: KeyValueStore, line: str, now_ms: int) -> Reply:
+    return read_one(store, line.encode().split(), now_ms)
+
+
+def idle_ms(store: KeyValueStore, now_ms: int) -> list[object]:
+    """For how long each entry was pending, and each consumer was away."""
+    pending = look(store, "XPENDING s g - + 9", now_ms)
+    consumers = look(store, "XINFO CONSUMERS s g", now_ms)
+    assert isinstance(pending, list)
+    assert isinstance(consumers, list)
+    return [*(each[2] for each in pending), *(each[b"idle"] for each in consumers)]
+
+
+@pytest.mark.parametrize("step_ms", [-TEN_MINUTES_MS, TEN_MINUTES_MS])
+def test_work_of_a_dead_consumer_when_clocks_are_set_then_is_claimed_in_time(
+    tmp_path: Path, step_ms: int
+) -> None:
+    """Neither at once nor ten minutes later. A node that restarts knows the same."""
+    store = store_with_work()
+    write(store, b"CLOCK", b"%d" % step_ms)
+    with open_db(tmp_path) as db:
+        flush(store, db)
+
+    for each in (store, load(tmp_path)):
+        assert idle_ms(each, NOW + 4999) == [4999] * 4
+        assert look(each, "XPENDING s g IDLE 5000 - + 9", NOW + 4999) == []
+        claim = b"XAUTOCLAIM s g eve 5000 0 JUSTID".split()
+        assert write(each, *claim, stamp_ms=NOW + 4999) == [b"0-0", [], []]
+        assert write(each, *claim, stamp_ms=NOW + 5000) == [b"0-0", [b"1-1", b"1-2"], []]
+
+
+@pytest.mark.parametrize("option", ["IDLE 3000", f"TIME {NOW - 3000}"])
+def test_idle_time_that_xclaim_sets_goes_on_while_clocks_are_set(option: str) -> None:
+    store = store_with_work()
+    write_lines(store, f"XCLAIM s g bob 0 1-1 {option} RETRYCOUNT 7", "CLOCK -600000")
+
+    assert look(store, "XPENDING s g - + 1", NOW + 5) == [[b"1-1", b"bob", 3005, 7]]
+
+
+def test_stream_that_is_restored_has_the_times_that_it_had() -> None:
+    """In Unix time, as Redis has them, and whatever the other cluster's own time is."""
+    day_ms, store, other = 86_400_000, store_with_work(), KeyValueStore()
+    write(store, *f"XCLAIM s g bob 0 1-1 TIME {NOW - 3000}".encode().split())
+    write(other, b"LEVEL", b"%d" % IDLE_TIMES_LEVEL, b"test", stamp_ms=0)
+    write(other, b"CLOCK", b"%d" % day_ms, stamp_ms=0)
+    dump = look(store, "DUMP s", NOW)
+    assert isinstance(dump, bytes)
+
+    write(other, b"RESTORE", b"s", b"0", dump, stamp_ms=NOW - day_ms)
+
+    for line in ("DUMP s", "XINFO STREAM s FULL"):
+        assert look(other, line, NOW - day_ms) == look(store, line, NOW)
+    write(other, b"CLOCK", b"0", stamp_ms=0)
+    assert idle_ms(other, NOW - day_ms + 5) == idle_ms(store, NOW + 5) == [3005, 5, 5, 5]
+
+
+def test_times_that_no_clock_shows_do_no_harm() -> None:
+    """RESTORE and XCLAIM take them. Each node would end for good if DUMP could not write them."""
+    store = store_with_work()
+    write_lines(store, "CLOCK 5000", "XCLAIM s g bob 0 1-1 TIME 0")
+    late = Group(b"g", 0, 0, {b"ann": 2**64 - 1}, [Pending(1 << 64, 2**64 - 1, 1, b"ann")])
+    stream = StreamValue([(1 << 64, [b"a", b"1"])], 1 << 64, 0, 1, [late])
+    write(store, b"RESTORE", b"late", b"0", encode_dump(stream))
+
+    for offset_ms in (5000, 0, 9000):
+        write(store, b"CLOCK", b"%d" % offset_ms)
+        for key in ("s", "late"):
+            dump = look(store, f"DUMP {key}", NOW)
+            assert isinstance(dump, bytes)
+            assert write(store, b"RESTORE", b"copy", b"0", dump, b"REPLACE") is OK
+
+
+def test_times_of_an_older_version_are_understood_when_the_level_has_risen(tmp_path: Path) -> None:
+    """Until then a member of 0.5.0 has the same state, to the last bit."""
+    store = store_with_work(level=6)
+    write_lines(store, "CLOCK -600000", "XCLAIM s g bob 0 1-2 TIME 5 FORCE")
+    assert store.state_hash == 0x2267F3B3B  # as 0.5.0 has it
+
+    write(store, b"LEVEL", b"%d" % IDLE_TIMES_LEVEL, b"test")
+    with open_db(tmp_path) as db:
+        flush(store, db)
+
+    for each in (store, load(tmp_path)):
+        assert idle_ms(each, NOW + 5)[0] == 0  # by clocks that were set back
+        assert idle_ms(each, NOW + TEN_MINUTES_MS + 5)[0] == 5
+        write_lines(each, "XREADGROUP GROUP g ann STREAMS s 0", "CLOCK 0")
+        assert idle_ms(each, NOW + 5)[::2] == [5, 5]

@@ -1,0 +1,537 @@
+"""Clients that wait for an element, at one node. ``test_same_as_redis.py`` has what they get."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+from weakref import ref
+
+import pytest
+
+from kvstore.client import KVStoreClient
+from kvstore.data.engine.dirty_rows import Changes, Table
+from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.server.listener import TCPServer
+from kvstore.state.state_machine import commands_in
+from kvstore.state.store import Result
+from kvstore.version import PROGRAM
+from raft.core.errors import AskAgainError, NoLeaderError
+from raft.requests.pending import Pending
+from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked, client_of
+from tests.support.states import write
+
+Wait = Callable[[str], Talk]
+
+
+@pytest.fixture
+def wait(server: TCPServer, node: PromptNode) -> Wait:
+    """Lets another client say this, and returns when it waits."""
+    agree_on(node.store, PROGRAM.level)
+
+    def wait(line: str) -> Talk:
+        count, talk = blocked(server), Talk(server)
+        talk.say(line)
+        eventually(lambda: blocked(server) == count + 1, f"{line} waits")
+        return talk
+
+    return wait
+
+
+def say(server: TCPServer, line: str) -> object:
+    return client_of(server).execute_command(*line.split())  # type: ignore[no-untyped-call]
+
+
+def come_from_elsewhere(node: PromptNode, line: str) -> None:
+    """Apply what a client of another node has written."""
+    write(node.store, *line.encode().split())
+    node.machine.on_awaited()
+
+
+def test_element_that_comes_then_the_longest_waiter_gets_it(server: TCPServer, wait: Wait) -> None:
+    first, second, third = (wait("BLPOP q 0") for _ in range(3))
+
+    client_of(server).rpush("q", 1, 2)
+    client_of(server).rpush("q", 3)
+
+    for talk, value in ((first, "1"), (second, "2"), (third, "3")):
+        talk.hears(f"*2 $1 q $1 {value}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "push", "reply"),
+    [
+        ("BLPOP a b 0", "RPUSH b x y", "*2 $1 b $1 x"),
+        ("BRPOP a b 0", "RPUSH b x y", "*2 $1 b $1 y"),
+        ("BLMPOP 0 2 a b LEFT COUNT 2", "RPUSH b x y z", "*2 $1 b *2 $1 x $1 y"),
+        ("BLMOVE a d LEFT RIGHT 0", "RPUSH a x y", "$1 x"),
+        ("BRPOPLPUSH a d 0", "RPUSH a x y", "$1 y"),
+        ("BZPOPMIN a b 0", "ZADD b 1 x 2 y", "*3 $1 b $1 x $1 1"),
+        ("BZPOPMAX a b 0", "ZADD b 1 x 2 y", "*3 $1 b $1 y $1 2"),
+        ("BZMPOP 0 2 a b MIN", "ZADD b 1 x 2 y", "*2 $1 b *1 *2 $1 x $1 1"),
+        ("XREAD BLOCK 0 STREAMS a b $ $", "XADD b 1-1 f v", "*1 *2 $1 b *1 *2 $3 1-1 *2 $1 f $1 v"),
+        ("BLPOP a 0", "EVAL return(redis.call('RPUSH','a','x')) 0", "*2 $1 a $1 x"),
+    ],
+)
+def test_each_command_then_it_gets_what_comes(
+    server: TCPServer, wait: Wait, line: str, push: str, reply: str
+) -> None:
+    talk = wait(line)
+
+    say(server, push)
+
+    talk.hears(reply)
+
+
+@pytest.mark.parametrize(
+    ("change", "reply"),
+    [
+        ("XADD s 1-1 f v", "*1"),
+        ("DEL s", "-UNBLOCKED the stream key no longer exists"),
+        ("SET s x", "-UNBLOCKED the stream key no longer exists"),
+        ("FLUSHALL", "-UNBLOCKED the stream key no longer exists"),
+        (
+            "XGROUP DESTROY s g",
+            "-NOGROUP the consumer group this client was blocked on no longer exists",
+        ),
+    ],
+)
+def test_consumer_of_a_group_then_it_hears_if_nothing_can_come(
+    server: TCPServer, wait: Wait, change: str, reply: str
+) -> None:
+    client_of(server).xgroup_create("s", "g", mkstream=True)
+    talk = wait("XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
+
+    say(server, change)
+
+    assert talk.file.readline() == f"{reply}\r\n".encode()
+
+
+def test_transaction_then_only_what_it_leaves_is_given(server: TCPServer, wait: Wait) -> None:
+    talk = wait("BLPOP q 0")
+    with client_of(server).pipeline() as pipe:
+        pipe.rpush("q", "gone")
+        pipe.lpop("q")
+        pipe.execute()
+
+    client_of(server).rpush("q", "there")
+
+    talk.hears("*2 $1 q $5 there")
+
+
+def test_client_that_has_left_then_the_next_one_gets_the_element(
+    server: TCPServer, wait: Wait
+) -> None:
+    """The connection may have more requests on the way, which are not done any more."""
+    gone, busy, there = wait("BLPOP q 0"), wait("BLPOP q 0"), wait("BLPOP q 0")
+    gone.sock.close()
+    gone.file.close()
+    busy.say("SET k v")
+    busy.sock.close()
+    busy.file.close()
+    eventually(lambda: blocked(server) == 1, "the others have left the queue")
+
+    client_of(server).rpush("q", 1)
+
+    there.hears("*2 $1 q $1 1")
+    assert client_of(server).get("k") is None
+
+
+def test_requests_behind_one_that_waits_then_they_are_answered_after_it(
+    server: TCPServer, wait: Wait
+) -> None:
+    talk = wait("BLPOP q 0")
+    talk.say("PING", "BLPOP q 0")
+
+    client_of(server).rpush("q", 1, 2)
+
+    talk.hears("*2 $1 q $1 1 +PONG *2 $1 q $1 2")
+
+
+@pytest.mark.parametrize(
+    "line", ["BLPOP q 0.01", "BLMOVE q r LEFT LEFT 0.01", "XREAD BLOCK 1 STREAMS s $"]
+)
+def test_time_that_is_over_then_null(server: TCPServer, node: PromptNode, line: str) -> None:
+    agree_on(node.store, PROGRAM.level)
+    talk = Talk(server)
+
+    talk.say(line)
+
+    talk.hears("*-1")
+    assert blocked(server) == 0
+
+
+def test_time_without_end_then_the_node_goes_on(server: TCPServer, wait: Wait) -> None:
+    """``epoll`` can't wait for as long as a client may."""
+    talk = wait("BLPOP q 1000000000")
+
+    client_of(server).rpush("q", 1)
+
+    talk.hears("*2 $1 q $1 1")
+
+
+def test_pause_that_is_over_then_the_client_gets_what_other_nodes_bring(
+    server: TCPServer, node: PromptNode, wait: Wait
+) -> None:
+    """No request comes to this node that would notice the end of the pause."""
+    talk = wait("BLPOP q 0")
+    server.service.pause_clients(20)
+
+    come_from_elsewhere(node, "RPUSH q 1")
+
+    talk.hears("*2 $1 q $1 1")
+
+
+@pytest.mark.parametrize(("only_writes", "left"), [(True, 1), (False, 2)])
+def test_pause_then_who_reads_waits_only_if_all_are_paused(
+    server: TCPServer, node: PromptNode, wait: Wait, only_writes: bool, left: int
+) -> None:
+    reader, taker = wait("XREAD BLOCK 0 STREAMS s $"), wait("BLPOP q 0")
+    server.service.pause_clients(60_000, only_writes=only_writes)
+
+    come_from_elsewhere(node, "RPUSH q 1")
+    come_from_elsewhere(node, "XADD s 1-1 f v")
+    looked = threading.Event()
+    node.call_soon(looked.set)
+    assert looked.wait(PATIENCE_S)
+
+    assert blocked(server) == left
+    server.service.pause_clients(None)
+    reader.hears("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
+    taker.hears("*2 $1 q $1 1")
+
+
+def test_pause_of_writes_then_a_reader_that_comes_gets_what_is_there(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """Redis answers it at once."""
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"XADD", b"s", b"1-1", b"f", b"v")
+    server.service.pause_clients(60_000, only_writes=True)
+    talk = Talk(server)
+
+    talk.say("XREAD BLOCK 0 STREAMS s 0")
+
+    talk.hears("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
+
+
+def test_time_that_is_over_while_writes_are_paused_then_null(
+    server: TCPServer, node: PromptNode, wait: Wait
+) -> None:
+    """Though there is an element: as in Redis, the time of those who wait goes on."""
+    talk = wait("BLPOP q 0.1")
+    server.service.pause_clients(60_000, only_writes=True)
+
+    come_from_elsewhere(node, "RPUSH q 1")
+
+    talk.hears("*-1")
+
+
+def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
+    server: TCPServer, node: PromptNode
+) -> None:
+    """It has not waited for an element, so its time does not count."""
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"RPUSH", b"q", b"1")
+    ends: SimpleQueue[Result | None] = SimpleQueue()
+    server.service.pause_clients(100, only_writes=True)
+
+    server.service.blocked_clients.begin(
+        BlockedClient(
+            *([b"BLPOP", b"q", b"0.01"], 0, lambda: None, lambda: None),
+            *(lambda result, _: ends.put(result), None),
+        )
+    )
+
+    result = ends.get(timeout=PATIENCE_S)
+    assert result is not None
+    assert result[0] == [b"q", b"1"]
+
+
+def test_first_one_may_not_take_it_any_more_then_the_next_one_gets_it(
+    server: TCPServer, node: PromptNode, wait: Wait
+) -> None:
+    operator = client_of(server)
+    operator.execute_command("ACL", "SETUSER", "worker", "on", "nopass", "~*", "+@all")  # type: ignore[no-untyped-call]
+    agree_on(node.store, PROGRAM.level)
+    refused = Talk(server)
+    refused.say("AUTH worker x", "BLPOP q 0")
+    refused.hears("+OK")
+    eventually(lambda: blocked(server) == 1, "the first one waits")
+    talk = wait("BLPOP q 0")
+    operator.execute_command("ACL", "SETUSER", "worker", "-blpop")  # type: ignore[no-untyped-call]
+
+    come_from_elsewhere(node, "RPUSH q 1")
+
+    assert refused.file.readline().startswith(b"-NOPERM")
+    talk.hears("*2 $1 q $1 1")
+
+
+@pytest.mark.parametrize("wait_s", ["0", "0.001"])
+def test_no_primary_then_a_new_request_gets_an_error(
+    server: TCPServer, node: PromptNode, wait_s: str
+) -> None:
+    """There is an element, and nobody who could give it away."""
+    agree_on(node.store, PROGRAM.level)
+    come_from_elsewhere(node, "RPUSH q 1")
+    node.refusals = 10**9
+    talk = Talk(server)
+
+    talk.say(f"BLPOP q {wait_s}")
+
+    assert talk.file.readline().startswith(b"-LOADING")
+
+
+def test_node_that_hears_no_primary_then_its_clients_wait_elsewhere(
+    server: TCPServer, wait: Wait
+) -> None:
+    talk = wait("BLPOP q 0")
+
+    server.service.send_away()
+
+    assert talk.file.readline() == b""
+
+
+def test_primary_that_may_come_soon_then_clients_wait_on(server: TCPServer, wait: Wait) -> None:
+    """Here the first election has failed, so that it is repeated."""
+    talk = wait("BLPOP q 0")
+
+    server.service.send_away(is_sure=False)
+    client_of(server).rpush("q", 1)
+
+    talk.hears("*2 $1 q $1 1")
+
+
+def test_time_that_was_not_needed_then_nothing_is_kept_until_it_is_over(
+    server: TCPServer, wait: Wait
+) -> None:
+    """What the client has got may be large."""
+    talk = wait("BLPOP q 3600")
+    (waiter,) = (ref(each.blocked) for each in server.service.clients.values() if each.blocked)
+
+    client_of(server).rpush("q", 1)
+
+    talk.hears("*2 $1 q $1 1")
+    eventually(lambda: waiter() is None, "the memory is free")
+
+
+@pytest.mark.parametrize("line", ["BLPOP q 0", "XREAD BLOCK 0 STREAMS s $"])
+def test_wait_that_was_long_then_its_client_does_not_count_as_idle(
+    server: TCPServer, wait: Wait, line: str
+) -> None:
+    """CONFIG SET timeout would end the connection while it works on what it got."""
+    talk = wait(line)
+    (client,) = (each for each in server.service.clients.values() if each.blocked)
+    client.last.at_s -= 3600
+
+    client_of(server).rpush("q", 1)
+    client_of(server).xadd("s", {"f": "v"})
+    talk.file.readline()
+
+    assert " idle=0 " in client.describe()
+
+
+def test_memory_is_short_then_an_element_still_moves_to_another_list(
+    server: TCPServer, node: PromptNode, wait: Wait
+) -> None:
+    talk = wait("BLMOVE q r LEFT RIGHT 0")
+    client_of(server).config_set("maxmemory", 1)
+
+    come_from_elsewhere(node, "RPUSH q 1")
+
+    talk.hears("$1 1")
+
+
+def test_entry_that_is_deleted_at_once_then_a_reader_has_it_all_the_same(
+    server: TCPServer, wait: Wait
+) -> None:
+    talk, other = wait("XREAD COUNT 5 BLOCK 0 STREAMS a b $ $"), Talk(server)
+
+    other.say("XADD b 1-1 f v", "XDEL b 1-1")
+
+    talk.hears("*1 *2 $1 b *1 *2 $3 1-1 *2 $1 f $1 v")
+
+
+def test_clients_that_feed_each_other_then_one_entry_has_all_that_they_do(
+    server: TCPServer, node: PromptNode, wait: Wait
+) -> None:
+    """So nobody can write between these steps."""
+    last, first = wait("BLMOVE b c LEFT RIGHT 0"), wait("BRPOPLPUSH a b 0")
+    before = len(node.entries)
+
+    client_of(server).rpush("a", "x")
+
+    first.hears("$1 x")
+    last.hears("$1 x")
+    entries = [[argv[0] for argv in commands_in(data)] for data in node.entries[before:]]
+    assert [b"DELIVER", b"DELIVER"] in entries
+
+
+@pytest.mark.parametrize(
+    "look",
+    [
+        "LRANGE q 0 -1",
+        "KEYS *",
+        pytest.param(
+            "EVAL return(redis.call('LRANGE','q',0,-1)) 0", marks=pytest.mark.slow, id="script"
+        ),
+    ],
+)
+def test_element_on_its_way_to_a_client_then_others_do_not_see_it(
+    server: TCPServer, node: PromptNode, wait: Wait, monkeypatch: pytest.MonkeyPatch, look: str
+) -> None:
+    """Not even while the log takes long to give it to that client."""
+    talk, reader = wait("BLPOP q 0"), Talk(server)
+    propose_later, kept = node.propose_later, list[Callable[[], None]]()
+
+    def keep(commands: Sequence[bytes], *args: Any, **options: Any) -> None:
+        call = partial(propose_later, commands, *args, **options)
+        is_pop = any(argv[0] == b"DELIVER" for data in commands for argv in commands_in(data))
+        kept.append(call) if is_pop else call()
+
+    monkeypatch.setattr(node, "propose_later", keep)
+    client_of(server).rpush("q", "x")
+    eventually(lambda: kept, "it is asked for")
+
+    reader.say("GET other")
+    reader.hears("$-1")
+    reader.say(look)
+    client_of(server).ping()
+    kept[0]()
+
+    talk.hears("*2 $1 q $1 x")
+    reader.hears("*0")
+
+
+def test_no_reply_is_wanted_then_those_before_it_come_at_once(
+    server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    talk = Talk(server)
+
+    talk.say("PING", "CLIENT REPLY SKIP", "BLPOP q 0", "LLEN q")
+
+    talk.hears("+PONG")
+    client_of(server).rpush("q", 1, 2)
+    talk.hears(":1")
+
+
+def test_too_many_keys_then_an_error(server: TCPServer, node: PromptNode) -> None:
+    """To see to all of them would take too long for the thread that hears the other nodes."""
+    agree_on(node.store, PROGRAM.level)
+    talk = Talk(server)
+
+    talk.say("BLPOP" + " q" * 10_000 + " 0")
+
+    assert b"10000 words at most" in talk.file.readline()
+
+
+@pytest.mark.parametrize(
+    ("how", "reply"),
+    [([], "*-1"), (["ERROR"], "-UNBLOCKED client unblocked via CLIENT UNBLOCK")],
+)
+def test_unblock_then_null_or_an_error(
+    server: TCPServer, wait: Wait, how: list[str], reply: str
+) -> None:
+    talk = wait("BLPOP q 0")
+    (row,) = [row for row in client_of(server).client_list() if "b" in row["flags"]]
+
+    assert say(server, " ".join(("CLIENT UNBLOCK", row["id"], *how))) == 1
+
+    assert talk.file.readline() == f"{reply}\r\n".encode()
+    assert say(server, f"CLIENT UNBLOCK {row['id']}") == 0
+
+
+def test_many_who_wait_and_one_element_then_one_request_is_in_the_log(
+    server: TCPServer, node: PromptNode, wait: Wait
+) -> None:
+    talks = [wait("BLPOP q 0") for _ in range(10)]
+    before = len(node.entries)
+
+    client_of(server).rpush("q", 1)
+
+    talks[0].hears("*2 $1 q $1 1")
+    commands = [argv[0] for data in node.entries[before:] for argv in commands_in(data)]
+    assert commands.count(b"DELIVER") == 1
+
+
+@pytest.mark.parametrize("error", [AskAgainError("elections"), NoLeaderError()])
+def test_no_primary_for_a_moment_then_nobody_notices(
+    server: TCPServer, node: PromptNode, wait: Wait, error: NoLeaderError
+) -> None:
+    talk = wait("BLPOP q 0")
+    node.refusals = 3
+
+    node.propose([])
+    client_of(server).rpush("q", 1)
+
+    talk.hears("*2 $1 q $1 1")
+
+
+def test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The element was there before the client came, but this node has yet to hear of it."""
+    agree_on(node.store, PROGRAM.level)
+    read_later = node.read_later
+
+    def catch_up(on_done: Callable[[Pending], None], **options: bool) -> None:
+        write(node.store, b"RPUSH", b"q", b"1")
+        read_later(on_done, **options)
+
+    monkeypatch.setattr(node, "read_later", catch_up)
+    talk = Talk(server)
+
+    talk.say("BLPOP q 0.05")  # else a mistake would take until the end of patience
+
+    assert talk.file.readline() == b"*2\r\n"
+
+
+def test_all_keys_go_while_a_client_leaves_then_the_others_are_still_looked_at() -> None:
+    """Entries may be applied by another thread than the one that lets clients leave."""
+    changes = Changes[bytes](Table.KEY)
+    awaited: dict[bytes, object] = {}
+
+    class Key(bytes):
+        def __hash__(self) -> int:
+            awaited.pop(b"left", None)
+            return super().__hash__()
+
+    awaited[Key(b"k")] = awaited[b"left"] = None
+    changes.awaited = awaited
+
+    changes.clear(())
+
+    assert (0, b"k") in changes.woken
+
+
+def test_stream_that_is_named_twice_then_each_id_counts(
+    server: TCPServer, node: PromptNode
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    talk = Talk(server)
+    say(server, "XADD s 2-0 f v")
+
+    talk.say("XREAD BLOCK 1 STREAMS s s 1-0 3-0")
+
+    assert talk.file.readline() == b"*1\r\n"
+
+
+@pytest.mark.slow
+def test_own_client_then_it_waits_too(server: TCPServer, node: PromptNode) -> None:
+    """For longer than it waits for other answers."""
+    agree_on(node.store, PROGRAM.level)
+    address = f"127.0.0.1:{server.socket.getsockname()[1]}"
+    with KVStoreClient([address], timeout_s=0.3) as kv, ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(kv.execute, "BLPOP", "q", 100)
+        eventually(lambda: blocked(server), "it waits")
+        assert kv.execute("BLMOVE", "q", "r", "LEFT", "LEFT", "0.4") is None
+
+        kv.execute("RPUSH", "q", "1")
+
+        assert waiting.result() == [b"q", b"1"]

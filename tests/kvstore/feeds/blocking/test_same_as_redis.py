@@ -1,0 +1,48 @@
+"""Clients that wait get what Redis 7.0.15 gives them, in its order: ``blocking_cases.txt`` has its replies.
+
+In each paragraph clients begin to wait, say something, and hear all that comes. Requests that a semicolon
+parts are sent together. In what comes, a blank stands for CR LF, and an underscore for a blank.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+from select import select
+
+import pytest
+
+from kvstore.server.listener import TCPServer
+from kvstore.version import PROGRAM
+from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked
+
+_TEXT = Path(__file__).with_name("waiting.txt").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("story", _TEXT.strip().split("\n\n"))
+def test_clients_wait_then_all_hear_what_they_would_hear_from_redis(
+    server: TCPServer, node: PromptNode, story: str
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    lines = [line.split(" ", 2) for line in story.splitlines()]
+    talks = {name: Talk(server) for name, _, _ in lines}
+
+    for does, steps in groupby(lines, key=lambda line: line[1]):
+        for name, _, text in steps:
+            if does == "hears":
+                data = text.replace(" ", "\r\n").replace("_", " ").encode() + b"\r\n"
+                assert talks[name].file.read(len(data)) == data
+                continue
+            count = blocked(server)
+            talks[name].say(*text.split(" ; "))
+            if does == "waits":
+                eventually(partial(_is_above, server, count), text)
+            else:  # the others come after it
+                select([talks[name].sock], [], [], PATIENCE_S)
+
+
+def _is_above(server: TCPServer, count: int) -> bool:
+    return blocked(server) > count

@@ -1,0 +1,214 @@
+"""Values: which are JSON, which are text, and that both come back as they were stored."""
+
+from __future__ import annotations
+
+import copy
+import json
+import math
+import statistics
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.protocol.json_values import SpelledFloat, json_or_text, text_or_json_bytes
+from tests.kvstore.commands.test_request_parser import is_linear
+
+JSON_VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False)
+    | st.text(),
+    lambda part: st.lists(part, max_size=4) | st.dictionaries(st.text(), part, max_size=4),
+    max_leaves=10,
+)  # fmt: skip
+TRICKY_TEXTS = st.sampled_from(
+    ["", "1", "-0", "null", "NaN", '"x"', '"', "{}", "[1", " 1 ", "1e999", "\udc80", "\ud800",
+     '"\udcff"', "\udcc3\udca9", "\ufeff1", "[" * 5000, "[" * 300 + "]" * 300, "9" * 5000, "\x00",
+     '{"a": 1, "a": 2}', "true\n", " null"]
+)  # fmt: skip
+# As people, other programs and other languages spell them: 1.10, 1E3, -0, 0e12345, 31 digits.
+NUMBER_TEXTS = st.from_regex(
+    r"-?(0|[1-9][0-9]{0,30})(\.[0-9]{1,30})?([eE][+-]?[0-9]{1,5})?", fullmatch=True
+)
+
+
+@pytest.mark.slow
+@given(JSON_VALUES | TRICKY_TEXTS | NUMBER_TEXTS)
+def test_json_when_stored_then_comes_back_with_its_type(value: object) -> None:
+    """``"1"`` stays text, and 1 stays a number. Plain text is stored as it is."""
+    stored = text_or_json_bytes(value)
+    found = json_or_text(stored)
+
+    assert (found, type(found)) == (value, type(value))
+    if isinstance(value, str) and value.isalpha() and value not in ("null", "true", "false", "NaN"):
+        assert stored == value.encode()
+
+
+@given(st.binary(max_size=30))
+def test_json_when_bytes_are_anything_then_readable_and_text_is_lossless(data: bytes) -> None:
+    """A value that is not JSON can be read and stored again, byte for byte."""
+    found = json_or_text(data)
+
+    assert json_or_text(text_or_json_bytes(found)) == found
+    if isinstance(found, str) and not is_json(data):
+        assert text_or_json_bytes(found) == data
+
+
+def is_json(data: bytes) -> bool:
+    try:
+        json.loads(data.decode())
+    except ValueError:
+        return False
+    return True
+
+
+@pytest.mark.slow
+@given(NUMBER_TEXTS)
+def test_number_when_stored_as_text_then_read_as_a_number_only_if_it_prints_the_same(
+    text: str,
+) -> None:
+    """A price of 1.10, an id of 0e12345 or thirty decimals come back as they were stored."""
+    found = json_or_text(text.encode())
+
+    assert str(found) == text
+
+
+def test_decimal_when_read_then_is_a_number_whatever_its_last_digit() -> None:
+    """Programs compute with 19.90 as with 19.95, and a version 1.10 does not become 1.1."""
+    price = json_or_text(b"19.90")
+
+    assert isinstance(price, float)
+    assert (price, hash(price), price * 2) == (19.9, hash(19.9), 39.8)
+    assert (str(price), f"{price}", f"{price:.1f}", repr([price])) == (
+        *("19.90", "19.90", "19.9", "[19.90]"),
+    )
+    assert json.dumps(price) == "19.9"  # the encoder asks ``float`` itself
+    assert (mean := statistics.mean([price, price])) == price
+    assert type(mean) is float
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [b"19.90", b"-0.00", b"3.14159265358979323846264338327950288", b"123456789012345678901234567890.5"],
+)  # fmt: skip
+def test_decimal_when_stored_again_then_has_lost_nothing(stored: bytes) -> None:
+    """Also within a document, and as a copy."""
+    value = json_or_text(stored)
+
+    assert text_or_json_bytes(value) == text_or_json_bytes(copy.deepcopy(value)) == stored
+    assert text_or_json_bytes({"\u00e9": [value, 0.5]}) == b'{"\xc3\xa9":[' + stored + b",0.5]}"
+
+
+def test_decimal_when_read_within_a_document_then_is_a_plain_float() -> None:
+    """Encoders such as orjson refuse any other type, and programs have handed documents to them."""
+    found = json_or_text(b"[19.90]")
+
+    assert isinstance(found, list)
+    assert (type(found[0]), str(found[0])) == (float, "19.9")
+
+
+@pytest.mark.parametrize("text", ["nan", "inf", "1_0.5", " 1.5", "1e999", "\u0661.5", ".5"])
+def test_decimal_when_json_has_no_such_number_then_cannot_be_made(text: str) -> None:
+    """``float`` takes all of these."""
+    with pytest.raises(ValueError):
+        SpelledFloat(text)
+
+
+def nested(depth: int, value: object) -> object:
+    """``value`` within ``depth`` lists."""
+    for _ in range(depth):
+        value = [value]
+    return value
+
+
+@pytest.mark.parametrize(
+    ("data", "found"),
+    [
+        (b'{"a": [1, 2.5, null]}', {"a": [1, 2.5, None]}),
+        (b' "x" ', "x"),
+        (b"-7", -7),
+        (b"1.5", 1.5),
+        (b"1e+16", 1e16),
+        (b"1.10", SpelledFloat("1.10")),
+        (b"-0.0", -0.0),
+        (b"1e3", "1e3"),
+        (b"007", "007"),
+        (b"+1.5", "+1.5"),
+        (b".5", ".5"),
+        (b"0e12345", "0e12345"),
+        (b"-0", "-0"),
+        (b"5\n", "5\n"),
+        (b"true", True),
+        (b" true", " true"),
+        (b'{"price": 1.10}', {"price": 1.1}),
+        (b'[{"a": 1, "a": 2}]', '[{"a": 1, "a": 2}]'),
+        (b"hello", "hello"),
+        (b"NaN", "NaN"),
+        (b"[Infinity]", "[Infinity]"),
+        (b"1e999", "1e999"),
+        (b"01", "01"),
+        (b"9" * 5000, "9" * 5000),
+        (b"[" * 100_000, "[" * 100_000),
+        (b"[" * 300 + b"]" * 300, "[" * 300 + "]" * 300),
+        (b"[" * 256 + b"1" + b"]" * 256, nested(256, 1)),
+        (b"[" * 257 + b"1" + b"]" * 257, "[" * 257 + "1" + "]" * 257),
+        (b"[" * 257 + b"]" * 257, nested(256, [])),
+        (b'{"a":' * 257 + b"{ }" + b"}" * 257, '{"a":' * 257 + "{ }" + "}" * 257),
+        (b"[" + b"[[1]]," * 300 + b"{}]", [[[1]]] * 300 + [{}]),
+        (b'["' + b'\\"[' * 300 + b'"]', ['"[' * 300]),
+        (b'"\\\\", ' + b"[" * 300, '"\\\\", ' + "[" * 300),
+        (b'"\xff"', '"\udcff"'),
+        (b"", ""),
+    ],
+)
+def test_json_when_not_strict_or_lossy_or_a_bomb_then_text(data: bytes, found: object) -> None:
+    """Python's json accepts NaN, and fails on great depth and many digits. Here all of these are text."""
+    assert json_or_text(data) == found
+    assert type(json_or_text(data)) is type(found)
+
+
+@pytest.mark.parametrize("text", ["[" * 258, '[{"a":' * 15_000, '["]",' * 300, "[1, " * 257 + "]"])
+def test_json_when_nested_too_deep_then_the_recursive_reader_never_sees_it(
+    text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On Python 3.13 it would outgrow the stack of a server's thread, and the process would die."""
+    reader = Mock()
+    monkeypatch.setattr("kvstore.protocol.json_values._JSON_WITHOUT_LOSS", reader)
+
+    assert json_or_text(text.encode()) == text
+    assert not reader.decode.called
+
+
+@pytest.mark.parametrize("tail", [(b'"', b'\\"'), (b"[ " * 200, b" "), (b'"\\', b"")])
+def test_json_when_it_has_many_brackets_then_the_time_is_linear(tail: tuple[bytes, bytes]) -> None:
+    """A string that never ends, full of escaped quotes, is searched only once."""
+    begin, more = tail
+
+    def read(count: int) -> None:
+        data = b"[" + b"[]," * 300 + begin + more * count
+        assert json_or_text(data) == data.decode()
+
+    assert is_linear(read, 500_000)
+
+
+def test_value_when_nested_too_deep_then_the_recursive_writer_never_sees_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It outgrows the stack of a thread as the reader does."""
+    writer = Mock()
+    monkeypatch.setattr("kvstore.protocol.json_values._COMPACT_JSON", writer)
+    endless: list[object] = []
+    endless += [endless, endless]
+    for value in (nested(20_000, []), endless):
+        with pytest.raises(ValueError, match="nested more than 256 deep"):
+            text_or_json_bytes(value)
+    assert not writer.encode.called
+
+
+def test_json_when_value_cannot_be_json_then_refused() -> None:
+    """The client raises an error before it sends anything."""
+    for value in (math.nan, [math.inf], nested(300, []), nested(5300, []), 10**5000):
+        with pytest.raises(ValueError):
+            text_or_json_bytes(value)
+    with pytest.raises(TypeError):
+        text_or_json_bytes({1, 2})

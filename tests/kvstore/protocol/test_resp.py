@@ -1,0 +1,276 @@
+"""Replies in RESP: what a server writes, and what a client makes of the bytes, however they are cut."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from unittest import mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.errors import (
+    AnswerForgottenError,
+    BadRequestError,
+    BusyError,
+    KVError,
+    MismatchError,
+    NoPrimaryError,
+    NoSessionError,
+    NoSpaceError,
+    NotPrimaryError,
+    OutcomeUnknownError,
+    OutOfMemoryError,
+    ProtocolError,
+)
+from kvstore.protocol import resp
+from kvstore.protocol.parser import LINE_BYTES_MAX
+from kvstore.protocol.replies import (
+    OK,
+    Pairs,
+    RepeatedReply,
+    Reply,
+    SimpleString,
+    Verbatim,
+    reply_size_bytes,
+)
+from kvstore.protocol.resp import ReplyParser, encode_reply, encode_short
+from tests.kvstore.commands.test_request_parser import is_linear, pieces
+
+
+@pytest.mark.parametrize(
+    ("reply", "resp2", "resp3"),
+    [
+        (OK, b"+OK\r\n", b"+OK\r\n"),
+        (SimpleString("OK"), b"+OK\r\n", b"+OK\r\n"),
+        (SimpleString("a\r\nb"), b"+a  b\r\n", b"+a  b\r\n"),
+        (b"", b"$0\r\n\r\n", b"$0\r\n\r\n"),
+        (b"a\r\n", b"$3\r\na\r\n\r\n", b"$3\r\na\r\n\r\n"),
+        (-5, b":-5\r\n", b":-5\r\n"),
+        (None, b"$-1\r\n", b"_\r\n"),
+        (Verbatim("r\u00e9"), b"$3\r\nr\xc3\xa9\r\n", b"=7\r\ntxt:r\xc3\xa9\r\n"),
+        ([], b"*0\r\n", b"*0\r\n"),
+        ((1, [None]), b"*2\r\n:1\r\n*1\r\n$-1\r\n", b"*2\r\n:1\r\n*1\r\n_\r\n"),
+        ({b"a": 1}, b"*2\r\n$1\r\na\r\n:1\r\n", b"%1\r\n$1\r\na\r\n:1\r\n"),
+        (Pairs([(b"a", 1)]), b"*2\r\n$1\r\na\r\n:1\r\n", b"*1\r\n*2\r\n$1\r\na\r\n:1\r\n"),
+        (BadRequestError("no\nway"), b"-ERR no way\r\n", b"-ERR no way\r\n"),
+        (MismatchError("changed", 7), b"-MISMATCH 7 changed\r\n", b"-MISMATCH 7 changed\r\n"),
+        (NoPrimaryError(), b"-CLUSTERDOWN no primary is known\r\n",
+         b"-CLUSTERDOWN no primary is known\r\n"),
+        ([NotPrimaryError("n2", "::1", 6380)], b"*1\r\n-MOVED 99 ::1:6380\r\n",
+         b"*1\r\n-MOVED 99 ::1:6380\r\n"),
+        (RepeatedReply(None, 7), b"$-1\r\n", b"_\r\n"),
+        (RepeatedReply(MismatchError("x", 7), 9), b"-MISMATCH 7 x\r\n", b"-MISMATCH 7 x\r\n"),
+    ],
+)  # fmt: skip
+def test_reply_when_encoded_then_as_redis_writes_it(
+    reply: Reply, resp2: bytes, resp3: bytes
+) -> None:
+    """RESP2 and RESP3 differ in null, maps and verbatim text."""
+    assert encode_reply(reply, 2, slot=99) == resp2
+    assert encode_reply(reply, 3, slot=99) == resp3
+
+
+def shape(reply: Reply) -> object:
+    """A reply with its types, to compare: ``OK == "OK"``, and errors are equal only to themselves."""
+    match reply:
+        case KVError():
+            return type(reply), str(reply)
+        case list() | tuple():
+            return [shape(item) for item in reply]
+        case dict():
+            return {key: shape(value) for key, value in reply.items()}
+        case _:
+            return type(reply), reply
+
+
+def in_resp2(reply: Reply) -> Reply:
+    """A reply as RESP2 can express it."""
+    match reply:
+        case Verbatim():
+            return reply.encode()
+        case list() | tuple():
+            return [in_resp2(item) for item in reply]
+        case dict():
+            return [part for key, value in reply.items() for part in (key, in_resp2(value))]
+        case _:
+            return reply
+
+
+ONE_LINE = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\r\n"))
+SCALARS = (
+    st.none()
+    | st.integers(-(2**63), 2**63 - 1)
+    | st.binary(max_size=20)
+    | ONE_LINE.map(SimpleString)
+    | ONE_LINE.map(Verbatim)
+    | ONE_LINE.map(BadRequestError)
+    | ONE_LINE.map(OutcomeUnknownError)
+    | st.builds(MismatchError, ONE_LINE, st.integers(0, 2**63 - 1))
+)
+REPLIES = st.recursive(
+    SCALARS,
+    lambda part: (
+        st.lists(part, max_size=4) | st.dictionaries(st.binary(max_size=5), part, max_size=3)
+    ),
+    max_leaves=8,
+)
+
+
+def replies_of(chunks: Iterable[bytes]) -> list[object]:
+    """The replies that a client reads in ``chunks``; an error of the protocol as text, at the end."""
+    parser = ReplyParser()
+    replies: list[object] = []
+    try:
+        for chunk in chunks:
+            parser.feed(chunk)
+            replies += map(shape, parser.take())
+        replies += map(shape, parser.take())
+    except ProtocolError as error:
+        assert parser.broken
+        replies.append(str(error))
+    return replies
+
+
+@pytest.mark.slow
+@given(st.lists(REPLIES, max_size=4), st.integers(1, 9))
+def test_reply_when_encoded_and_parsed_then_unchanged(replies: list[Reply], size: int) -> None:
+    """A client reads what a server wrote, in both versions, however it is cut."""
+    resp2 = b"".join(encode_reply(reply, 2) for reply in replies)
+    resp3 = b"".join(encode_reply(reply, 3) for reply in replies)
+
+    assert replies_of([resp3]) == replies_of(pieces(resp3, size)) == list(map(shape, replies))
+    assert replies_of([resp2]) == [shape(in_resp2(reply)) for reply in replies]
+
+
+@pytest.mark.slow
+@given(st.lists(REPLIES, min_size=1, max_size=4), st.sampled_from((2, 3)))
+def test_short_replies_when_encoded_together_then_each_is_as_alone(
+    replies: list[Reply], protocol: int
+) -> None:
+    """Or the longer way is left to others."""
+    encoded = encode_short([(reply, 0) for reply in replies], protocol)
+
+    assert encoded in (b"", b"".join(encode_reply(reply, protocol) for reply in replies))
+
+
+def test_short_lists_are_sent_at_once_and_long_ones_are_not() -> None:
+    entries: Reply = [[b"stream", [[b"1-0", [b"field", b"value"]]]]]
+
+    assert encode_short([(entries, 0)], 2) == encode_reply(entries)
+    assert encode_short([([b"x" * 40_000] * 2, 0)], 2) == b""
+
+
+@pytest.mark.parametrize(
+    ("line", "kind", "text"),
+    [
+        ("ERR no such thing", BadRequestError, "no such thing"),
+        ("CLUSTERDOWN no primary is known", NoPrimaryError, "no primary is known"),
+        ("UNKNOWN may be done", OutcomeUnknownError, "may be done"),
+        ("NOSPACE disk is full", NoSpaceError, "disk is full"),
+        ("OOM too much", OutOfMemoryError, "too much"),
+        ("BUSY later", BusyError, "later"),
+        ("NOSESSION gone", NoSessionError, "gone"),
+        ("FORGOTTEN was done", AnswerForgottenError, "was done"),
+        ("WRONGTYPE Operation against", BadRequestError, "WRONGTYPE Operation against"),
+        ("MOVED nonsense", BadRequestError, "MOVED nonsense"),
+        ("MISMATCH x y", BadRequestError, "MISMATCH x y"),
+        ("", BadRequestError, ""),
+    ],
+)
+def test_error_when_read_then_its_class_is_that_of_its_first_word(
+    line: str, kind: type[KVError], text: str
+) -> None:
+    """The client can tell a definite error from an unknown outcome (promise G4)."""
+    assert replies_of([b"-" + line.encode() + b"\r\n"]) == [(kind, text)]
+
+
+def test_moved_when_read_then_names_the_address() -> None:
+    """The address may have colons (IPv6). The node's name is not sent."""
+    parser = ReplyParser()
+    parser.feed(b"-MOVED 866 ::1:6381\r\n-MISMATCH 12 other version\r\n")
+
+    moved, mismatch = parser.take()
+
+    assert isinstance(moved, NotPrimaryError)
+    assert (moved.node_id, moved.host, moved.port) == ("", "::1", 6381)
+    assert isinstance(mismatch, MismatchError)
+    assert (mismatch.version, str(mismatch)) == (12, "other version")
+
+
+def test_resp3_when_pushed_or_annotated_then_only_replies_remain() -> None:
+    """Pushes and attributes are dropped wherever they are. Other types become the nearest of ours."""
+    data = (
+        b">2\r\n+message\r\n$1\r\nx\r\n"
+        b"|1\r\n+ttl\r\n:3\r\n*2\r\n|1\r\n+a\r\n*1\r\n:1\r\n:1\r\n#t\r\n"
+        b"~1\r\n,1.5\r\n%1\r\n+k\r\n#f\r\n(12345678901234567890\r\n!7\r\nERR bad\r\n*-1\r\n>0\r\n"
+    )
+
+    replies = [
+        [(int, 1), (int, 1)],
+        [(bytes, b"1.5")],
+        {b"k": (int, 0)},
+        (int, 12345678901234567890),
+        (BadRequestError, "bad"),
+        (type(None), None),
+    ]
+    assert replies_of([data]) == replies
+    assert replies_of(pieces(data, 1)) == replies
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b"HTTP/1.1 400\r\n", b"?\r\n", b":x\r\n", b"$x\r\n", b"$-2\r\n", b"*+1\r\n", b"\r\n",
+     b"*1\r\n" * 1000, b"%1\r\n:1\r\n:2\r\n", b"+" + b"x" * (LINE_BYTES_MAX + 2),
+     b":" + b"9" * 5000 + b"\r\n", b"-MOVED 1 h:" + b"9" * 5000 + b"\r\n"],
+)  # fmt: skip
+def test_reply_parser_when_not_resp_then_raises_after_what_was_good(data: bytes) -> None:
+    """First the good replies come out. Then every call raises, because the connection is of no more use."""
+    parser = ReplyParser()
+    parser.feed(b"+OK\r\n" + data)
+
+    assert parser.take() == [OK]
+    for _ in range(2):
+        parser.feed(b"+OK\r\n")
+        with pytest.raises(ProtocolError):
+            parser.take()
+
+
+@pytest.mark.slow
+@given(
+    st.lists(
+        st.sampled_from([b"*2\r\n", b"%1\r\n", b">1\r\n", b"|1\r\n", b"$2\r\n", b"$-1\r\n", b"=5\r\n",
+                         b"!3\r\n", b"ab\r\n", b":1\r\n", b"+OK\r\n", b"-ERR x\r\n", b"_\r\n", b"*0\r\n"])
+        | st.binary(max_size=6)
+    ).map(b"".join),
+    st.integers(1, 9),
+)  # fmt: skip
+def test_reply_parser_when_fed_anything_then_replies_or_protocol_error(
+    data: bytes, size: int
+) -> None:
+    """The client survives garbage, and the result does not depend on the cuts, nor on how much there is."""
+    replies = replies_of([data])
+
+    assert replies_of(pieces(data, size)) == replies
+    with mock.patch.object(resp, "_UNSPLIT_BYTES_MAX", 0):
+        assert replies_of([data]) == replies
+        assert replies_of(pieces(data, size)) == replies
+
+
+@pytest.mark.slow
+def test_reply_parser_when_array_is_large_then_linear() -> None:
+    """The reply to KEYS may arrive in many pieces. None is parsed twice."""
+
+    def receive(count: int) -> None:
+        keys: list[Reply] = [b"key:%d" % i for i in range(count)]
+        (reply,) = replies_of(pieces(encode_reply(keys), 256))
+        assert reply == shape(keys)
+
+    assert is_linear(receive, 20_000)
+
+
+def test_size_of_a_reply_counts_values_wherever_they_are() -> None:
+    """A repeated answer has the size of the first one."""
+    values: Reply = [b"12345", 7, None, [b"678"]]
+
+    assert reply_size_bytes(values) == reply_size_bytes(RepeatedReply(values, 9)) == 8

@@ -1,0 +1,208 @@
+"""POST /command: whoever asks is a client like all others. A server in this process."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from http.client import HTTPResponse
+
+import pytest
+
+from kvstore.access.users import new_user, with_rules
+from kvstore.feeds.blocking import pop_acks
+from kvstore.server.connection_limit import PLACES_MAX
+from kvstore.server.http.port import HttpPort
+from kvstore.service.service import Service
+from kvstore.sockets import lasts
+from kvstore.state.store import USER
+from kvstore.version import PROGRAM
+from tests.kvstore.server.http.test_access import answer, ask, http_port, login
+from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.prompt_node import agree_on
+from tests.support.states import write
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpPort]:
+    with http_port(tmp_path_factory.mktemp("node")) as port:
+        agree_on(service_of(port).store, PROGRAM.level)
+        yield port
+
+
+def service_of(port: HttpPort) -> Service:
+    assert port.service is not None
+    return port.service
+
+
+def begin(port: HttpPort, *words: str, head: str = "") -> socket.socket:
+    """A connection that has asked this."""
+    body = json.dumps(words)
+    sock = socket.create_connection(port.socket.getsockname(), timeout=PATIENCE_S)
+    sock.sendall(
+        f"POST /command HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+        f"Content-Length: {len(body)}\r\n{head}\r\n{body}".encode()
+    )
+    return sock
+
+
+def wait(port: HttpPort, *words: str, head: str = "") -> socket.socket:
+    """The same, when the request waits."""
+    clients = service_of(port).clients
+    known = set(clients)
+    sock = begin(port, *words, head=head)
+
+    def waits() -> bool:
+        new = [clients[each] for each in [*clients] if each not in known]
+        return any(each.blocked and each.blocked.places for each in new)
+
+    eventually(waits, "it waits")
+    return sock
+
+
+def value(sock: socket.socket) -> object:
+    """What was answered."""
+    with closing(sock), HTTPResponse(sock) as response:
+        response.begin()
+        assert response.status == 200
+        fields = json.loads(response.read())
+        assert fields["status"] == "OK"
+        return fields["value"]
+
+
+def do(port: HttpPort, *words: str) -> object:
+    return value(begin(port, *words))
+
+
+@pytest.mark.slow
+def test_long_value_when_its_client_does_not_read_then_others_go_on_and_none_of_it_is_lost(
+    port: HttpPort,
+) -> None:
+    """GETDEL has deleted it, so nobody else could get it."""
+    text = "\udcff2345678" * 1_000_000  # more than the kernel takes
+    stored = text.encode("utf-8", "surrogateescape")
+    assert write(service_of(port).store, b"SET", b"long", stored)
+    sock = begin(port, "GETDEL", "long")
+    sock.recv(1, socket.MSG_PEEK)
+
+    assert do(port, "SET", "other", "1") == "OK"
+    assert do(port, "EXISTS", "long") == 0
+
+    assert value(sock) == text
+
+
+def test_element_when_its_client_ends_before_it_has_read_it_then_the_next_one_gets_it(
+    port: HttpPort,
+) -> None:
+    sock = wait(port, "BLPOP", "jobs1", "0")
+    assert do(port, "RPUSH", "jobs1", "1") == 1
+    sock.recv(1, socket.MSG_PEEK)
+    store = service_of(port).store
+    eventually(lambda: not store.deliveries, "the client's host has the answer")
+
+    sock.close()
+
+    assert do(port, "BLPOP", "jobs1", "20") == ["jobs1", "1"]
+
+
+def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: HttpPort) -> None:
+    wait(port, "BLPOP", "jobs2", "0").close()
+    eventually(lambda: not service_of(port).clients, "the wait has ended")
+    assert do(port, "RPUSH", "jobs2", "1") == 1
+    assert do(port, "LLEN", "jobs2") == 1
+
+
+def test_element_when_it_was_read_then_it_does_not_come_back(
+    port: HttpPort, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nor over a long way, on which the end of this side is not confirmed before the client's comes."""
+    monkeypatch.setattr(pop_acks, "UNREAD_S", 3600.0)
+
+    def has_arrived(sock: socket.socket) -> bool:
+        return sock.fileno() >= 0 and lasts(sock, 0.0)
+
+    monkeypatch.setattr("kvstore.service.client_socket.has_arrived", has_arrived)
+    sock = wait(port, "BLPOP", "jobs3", "0")
+    assert do(port, "RPUSH", "jobs3", "1") == 1
+    assert value(sock) == ["jobs3", "1"]
+    eventually(lambda: not service_of(port).store.deliveries, "it is known that it was read")
+    assert do(port, "EXISTS", "jobs3") == 0
+
+
+@pytest.mark.slow
+def test_user_when_it_is_deleted_while_it_waits_then_it_gets_nothing(port: HttpPort) -> None:
+    service = service_of(port)
+    ann = with_rules(new_user("ann"), b"on >pw ~* +@all".split())
+    write(service.store, b"SYSTEM", USER + b"ann", b"0", ann.text.encode())
+    code = login("pw", "ann")["Authorization"]
+    sock = wait(port, "BLPOP", "jobs4", "0", head=f"Authorization: {code}\r\n")
+
+    version = b"%d" % service.store.system_version(USER + b"ann")
+    assert write(service.store, b"SYSTEM", USER + b"ann", version, b"")
+    service.users_changed()
+
+    assert not sock.recv(1), "the connection has ended"
+    assert do(port, "RPUSH", "jobs4", "1") == 1
+    assert do(port, "LLEN", "jobs4") == 1
+
+
+@pytest.mark.slow
+def test_waits_when_there_are_many_then_health_is_told_until_there_are_too_many_clients(
+    port: HttpPort, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each is one of --max-clients, and takes no place from those who ask for anything else."""
+    with ExitStack() as stack:
+        for _ in range(PLACES_MAX + 1):
+            stack.enter_context(begin(port, "BLPOP", "none", "0"))
+        clients = service_of(port).clients
+        eventually(lambda: len(clients) == PLACES_MAX + 1, "all of them wait")
+        assert ask(port, "/livez") == 200
+
+        full = replace(port.settings, max_clients=PLACES_MAX + 1)
+        monkeypatch.setattr(service_of(port), "settings", full)
+        assert answer(port, "/command", '["SET", "late", "1"]') == (
+            503,
+            "max number of clients reached\n",
+        )
+        assert ask(port, "/livez") == 200
+    eventually(lambda: not clients, "they have gone")
+    assert do(port, "EXISTS", "late") == 0
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["GET"], "wrong number of arguments for 'get' command"),
+        (["NONSENSE"], "unknown command 'NONSENSE', with args beginning with: "),
+        (["EXPIRE", "k", "soon"], "value is not an integer or out of range"),
+    ],
+)
+def test_command_when_it_is_wrong_then_the_error_is_that_of_other_clients(
+    port: HttpPort, words: list[str], message: str
+) -> None:
+    status, text = answer(port, "/command", json.dumps(words))
+    assert status == 200
+    assert json.loads(text) == {"status": "ERROR", "code": "BAD_REQUEST", "message": message}
+
+
+def test_request_when_the_client_has_sent_more_than_is_read_then_it_gets_the_answer(
+    port: HttpPort,
+) -> None:
+    """A connection that is closed on unread bytes is reset, and the answer lost."""
+    assert ask(port, "/command", " " * 2_000_000) == 413
+    sock = begin(port, "SET", "k", "1")
+    sock.sendall(b"POST /command HTTP/1.1\r\n" + b"x" * 100_000)
+    assert value(sock) == "OK"
+
+
+def test_body_when_the_client_asks_whether_to_send_it_then_it_may(port: HttpPort) -> None:
+    with socket.create_connection(port.socket.getsockname(), timeout=PATIENCE_S) as sock:
+        sock.sendall(
+            b"POST /command HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+            b"Content-Length: 14\r\nExpect: 100-continue\r\n\r\n"
+        )
+        assert sock.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
+        sock.sendall(b'["LLEN", "no"]')
+        assert value(sock) == 0

@@ -1,0 +1,300 @@
+"""What --http-port answers, by real nodes: to load balancers, Prometheus, curl and a browser."""
+
+from __future__ import annotations
+
+import json
+import urllib.error
+import urllib.request
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from kvstore.manager.backups import verify
+from kvstore.manager.ports import free_ports
+from tests.kvstore.server.test_server import exchange
+from tests.support.browser import CHROMIUM, Browser
+from tests.support.cluster import SHORT_TIMERS, Cluster
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+
+@pytest.fixture(scope="module")
+def shared_trio() -> Iterator[Cluster]:
+    """The page of a node is as far from its client port as that of node1."""
+    with Cluster(*SHORT_TIMERS, f"--http-port={free_ports(3)[0]}") as cluster:
+        yield cluster
+
+
+def url(cluster: Cluster, node_id: str, path: str) -> str:
+    return f"http://127.0.0.1:{cluster.node(node_id).http_port}{path}"
+
+
+def fetch(
+    where: str, data: object = None, headers: Mapping[str, str] | None = None
+) -> tuple[int, bytes]:
+    """The status and the body."""
+    body = None if data is None else json.dumps(data).encode()
+    kind = {} if body is None else {"Content-Type": "application/json"}
+    request = urllib.request.Request(where, body, {**kind, **(headers or {})})
+    try:
+        with urllib.request.urlopen(request, timeout=30) as answer:
+            return answer.status, answer.read()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read()
+
+
+def test_health_when_the_primary_changes_then_load_balancers_find_the_new_one(
+    trio: Cluster,
+) -> None:
+    primary = trio.primary()
+    other = trio.others(primary)[0]
+    assert fetch(url(trio, other, "/livez"))[0] == 200
+    assert fetch(url(trio, other, "/readyz"))[0] == 200
+    assert fetch(url(trio, primary, "/readyz?primary"))[0] == 200
+    assert fetch(url(trio, other, "/readyz?primary")) == (
+        503,
+        f"{primary} is the primary\n".encode(),
+    )
+    trio.kill(*trio.others(other))
+    _, why = trio.eventually(
+        lambda: found if (found := fetch(url(trio, other, "/readyz")))[0] == 503 else None,
+        "a node without a majority is not ready",
+    )
+    assert b"majority" in why or b"leader" in why
+    # It may have been elected before the second one was killed, and leads until it notices.
+    figures = [f"{name} 0.0\n" for name in ("kv_up", "kv_is_primary", "kv_failures_tolerated")]
+    figures.append("kv_has_trouble 1.0\n")
+    trio.eventually(
+        lambda: all(map(fetch(url(trio, other, "/metrics"))[1].decode().__contains__, figures)),
+        "the metrics tell the outage",
+    )
+    assert fetch(url(trio, other, "/livez"))[0] == 200
+
+
+def test_metrics_when_requests_were_done_then_prometheus_can_read_them(trio: Cluster) -> None:
+    primary = trio.primary()
+    with trio.resp(primary) as client:
+        client.ask("SET", "k", "v")
+        client.ask("INCR", "k")
+    _, text = fetch(url(trio, primary, "/metrics"))
+    found = {
+        (sample.name, sample.labels.get("command"), sample.labels.get("result")): sample.value
+        for family in text_string_to_metric_families(text.decode())
+        for sample in family.samples
+    }
+    assert found["kv_requests_total", "set", "ok"] == 1
+    assert found["kv_requests_total", "incr", "ERR"] == 1
+    assert found["kv_is_primary", None, None] == 1
+    assert found["kv_log_write_duration_seconds_count", None, None] > 0
+
+
+def test_backup_when_fetched_by_curl_then_it_is_intact(trio: Cluster, tmp_path: Path) -> None:
+    path = tmp_path / "a.backup"
+    _, data = fetch(url(trio, trio.secondaries()[0], "/backup"))
+    path.write_bytes(data)
+    assert "after entry" in verify(path)
+
+
+def test_command_when_sent_by_the_page_then_it_is_done(trio: Cluster) -> None:
+    where = url(trio, trio.primary(), "/command")
+    assert fetch(where, ["CAS", "doc", "0", '{"x": 1}'])[0] == 200
+    assert json.loads(fetch(where, ["GET", "doc"])[1])["value"] == '{"x": 1}'
+    assert json.loads(fetch(where, ["INCR", "doc"])[1])["code"] == "BAD_REQUEST"
+    assert json.loads(fetch(where, ["SET", "\udcff", "\udcfe"])[1]) == {
+        "status": "OK",
+        "value": "OK",
+    }
+    assert json.loads(fetch(where, ["MGET", "\udcff", "none"])[1])["value"] == ["\udcfe", None]
+    script = "return {1, redis.error_reply('ERR no')}"
+    number, error = json.loads(fetch(where, ["EVAL", script, "0"])[1])["value"]
+    assert (number, error["message"]) == (1, "no")
+    assert json.loads(fetch(where, ["CONFIG", "SET", "hz", "20"])[1])["value"] == "OK"
+    assert json.loads(fetch(where, ["CONFIG", "GET", "hz"])[1])["value"] == ["hz", "20"]
+    for refused in (["CLIENT", "LIST"], "GET", {"x": 1}, [1], []):
+        assert fetch(where, refused)[0] == 400
+
+
+@pytest.mark.parametrize("start", ["POST /command", "POST /other", "GET /livez", "PUT /x"])
+@pytest.mark.parametrize("size", ["Content-Length: %d", "Transfer-Encoding: chunked"])
+def test_body_of_a_form_when_it_reads_like_a_request_then_it_is_none(
+    trio: Cluster, start: str, size: str
+) -> None:
+    """A browser lets any page send any text to any port. Nothing in it may count as a request."""
+    node = trio.node(trio.primary())
+    body = (
+        "POST /command HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+        'Content-Length: 22\r\n\r\n["SET", "stolen", "1"]'
+    )
+    size = size.replace("%d", str(len(body)))
+    head = f"{start} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: text/plain\r\n{size}\r\n\r\n"
+
+    answer = exchange((node.address[0], node.http_port or 0), (head + body).encode())
+
+    assert answer.count(b"HTTP/1.") == 1
+    assert trio.ask(trio.primary(), "GET stolen")["status"] == "NOT_FOUND"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    if CHROMIUM is None:
+        pytest.skip("no chromium here")
+    with Browser() as window:
+        yield window
+
+
+def choose(browser: Browser, where: str, key: str) -> None:
+    """Open a node's page, and click on a key."""
+    browser.open(where)
+    click = (
+        f"[...$('found').querySelectorAll('button')].find(b => b.textContent === {json.dumps(key)})"
+    )
+    browser.wait_for(click)
+    browser.run(f"{click}.click()")
+    browser.wait_for(f"$('key').value === {json.dumps(key)}")
+
+
+def save(browser: Browser, text: str | None = None) -> str:
+    """Press Save, after a change of the value if there is one. What the page says then."""
+    if text is not None:
+        browser.run(f"$('value').value = {json.dumps(text)}")
+    browser.run("$('outcome').textContent = ''; $('editor').requestSubmit()")
+    browser.wait_for("$('outcome').textContent")
+    return str(browser.run("$('outcome').textContent"))
+
+
+def test_page_when_a_browser_opens_it_then_it_shows_the_cluster(
+    trio: Cluster, browser: Browser
+) -> None:
+    primary = trio.primary()
+    with trio.resp(primary) as client:
+        client.ask("SET", "<b>seen</b>", "v")
+    choose(browser, url(trio, primary, "/"), "<b>seen</b>")  # a key is text, whatever it says
+    healthy = f"Healthy: {primary} is the primary. The cluster survives the loss of 1 more node."
+    browser.wait_for(f"$('verdict').textContent === {json.dumps(healthy)}")
+
+
+def test_page_when_a_value_is_saved_then_only_what_was_typed_changes(
+    trio: Cluster, browser: Browser
+) -> None:
+    """JavaScript has other numbers than JSON, so the page must not read the value."""
+    primary = trio.primary()
+    stored = '{"a":   [1,2],\n "big": 12345678901234567890123, "f": 1.10}'
+    with trio.resp(primary) as client:
+        client.ask("SET", "doc", stored, "EX", "1000")
+        choose(browser, url(trio, primary, "/"), "doc")
+
+        assert save(browser) == "Nothing was changed."
+        assert client.ask("GET", "doc") == stored.encode()
+        assert save(browser, stored + " ") == "Saved."
+        assert save(browser, stored + "  ") == "Saved."
+
+        assert client.ask("GET", "doc") == f"{stored}  ".encode()
+        left_s = client.ask("TTL", "doc")
+        assert isinstance(left_s, int)
+        assert left_s > 0
+
+        client.ask("SET", "doc", "of somebody else")
+        assert "someone else has changed this key" in save(browser, "mine")
+        assert client.ask("GET", "doc") == b"of somebody else"
+
+
+def test_page_when_another_key_is_chosen_while_one_is_saved_then_they_are_not_mixed_up(
+    trio: Cluster, browser: Browser
+) -> None:
+    """Else the next Save would put the text of one key into the other."""
+    primary = trio.primary()
+    with trio.resp(primary) as client:
+        client.ask("MSET", "one", "1", "two", "2")
+        choose(browser, url(trio, primary, "/"), "one")
+        browser.run("""
+            $('value').value = '1!';
+            const send = ask;
+            ask = (...words) => words[0] !== 'SET' ? send(...words)
+                : send(...words).then(found => new Promise(done => window.answer = () => done(found)));
+            $('editor').requestSubmit();
+            [...$('found').querySelectorAll('button')].find(b => b.textContent === 'two').click();
+        """)
+        browser.wait_for("window.answer && $('key').value === 'two'")
+        browser.run("answer()")
+        browser.wait_for("$('outcome').textContent === 'Saved.'")
+
+        assert save(browser) == "Nothing was changed."
+        assert client.ask("MGET", "one", "two") == [b"1!", b"2"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "shown"), [(b"\xff\xfehello", r"\xff\xfehello"), (b"a\r\nb", "a\nb")]
+)
+def test_page_when_nobody_can_type_a_value_then_it_is_only_shown(
+    trio: Cluster, browser: Browser, stored: bytes, shown: str
+) -> None:
+    primary = trio.primary()
+    with trio.resp(primary) as client:
+        client.ask("SET", b"bytes\xff", stored)
+        choose(browser, url(trio, primary, "/"), r"bytes\xff")
+
+        assert browser.run("[$('value').value, $('value').readOnly, $('save').disabled]") == [
+            shown,
+            True,
+            True,
+        ]
+        assert client.ask("GET", b"bytes\xff") == stored
+
+
+def test_page_when_delete_is_pressed_then_it_asks_before(trio: Cluster, browser: Browser) -> None:
+    primary = trio.primary()
+    with trio.resp(primary) as client:
+        client.ask("SET", "old", "v")
+        choose(browser, url(trio, primary, "/"), "old")
+        for answer in (False, True):
+            browser.says_yes = answer
+            browser.run("$('delete').click()")
+            assert browser.questions.pop() == "Delete old?"
+            if not answer:
+                assert client.ask("EXISTS", "old") == 1
+        browser.wait_for("$('outcome').textContent === 'Deleted.'")
+        assert client.ask("EXISTS", "old") == 0
+
+
+def test_page_of_a_secondary_when_a_key_is_chosen_then_it_links_to_the_primary(
+    trio: Cluster, browser: Browser
+) -> None:
+    primary = trio.primary()
+    with trio.resp(primary) as client:
+        client.ask("SET", "far", "v")
+    secondary = trio.others(primary)[0]
+    trio.in_step()
+
+    choose(browser, url(trio, secondary, "/"), "far")
+
+    browser.wait_for("$('elsewhere').querySelector('a')")
+    assert browser.run("$('elsewhere').querySelector('a').href") == url(trio, primary, "/")
+    assert browser.run("$('value').value") == "v"
+    assert browser.run("$('save').disabled && $('delete').disabled && $('value').readOnly")
+
+
+def test_page_shows_a_collection_as_a_table(trio: Cluster, browser: Browser) -> None:
+    """A hash by its fields, a stream in time with the latest entry first."""
+    primary = trio.primary()
+    with trio.resp(primary) as client:
+        client.ask("HSET", "user", "name", "<b>Ann</b>", "age", "5")
+        client.ask("ZADD", "ranks", "2.5", "b", "1", "a")
+        client.ask("XADD", "log", "1700000000000-0", "from", "a", "to", "b")
+        client.ask("XADD", "log", "1700000001000-0", "from", "c")
+        tables = {
+            "user": [["name", "<b>Ann</b>"], ["age", "5"]],
+            "ranks": [["a", "1"], ["b", "2.5"]],
+            "log": [["1700000001000-0", "from: c"], ["1700000000000-0", "from: a\nto: b"]],
+        }
+        for key, rows in tables.items():
+            choose(browser, url(trio, primary, "/"), key)
+            browser.wait_for(f"$('elements').querySelectorAll('tbody tr').length === {len(rows)}")
+
+            cells = browser.run(
+                "[...$('elements').querySelectorAll('tbody tr')]"
+                ".map(row => [...row.cells].slice(-2).map(cell => cell.textContent))"
+            )
+            assert cells == rows
+            assert browser.run("$('text').hidden && $('save').disabled && !$('delete').disabled")

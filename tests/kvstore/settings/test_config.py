@@ -1,0 +1,500 @@
+"""Settings: their sources, how they depend on each other, and what their errors say."""
+
+import errno
+import socket
+from collections.abc import Callable
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kv_store_server import node_config
+from kvstore.settings.address import Address
+from kvstore.settings.config import SETTINGS, AddressNotHereError, ConfigError, Settings
+from kvstore.settings.parsing import FIELDS, merged_flags, parse_settings, parse_size, service_links
+from kvstore.settings.validation import check_files
+from raft.core.config import TICK_S
+from tests.raft.support.certificates import make_certificates
+
+
+def settings(*argv: str, **environ: str) -> Settings:
+    return parse_settings(argv, environ)
+
+
+def refusal(*argv: str, **environ: str) -> str:
+    with pytest.raises(ConfigError) as caught:
+        parse_settings(argv, environ)
+    return str(caught.value)
+
+
+@pytest.fixture
+def toml(tmp_path: Path) -> Callable[[str], str]:
+    """Writes a configuration file; returns the flag that names it."""
+
+    def write(text: str) -> str:
+        path = tmp_path / "kv.toml"
+        path.write_text(text, encoding="utf-8")
+        return f"--config={path}"
+
+    return write
+
+
+# ---- Defaults ------------------------------------------------------------------------------------
+
+
+def test_defaults_when_nothing_is_given_then_are_those_of_the_quick_start():
+    """The first node of the quick start needs no flag but --primary."""
+    node = settings()
+
+    assert (node.node_id, node.host, node.data_dir) == ("node1", "127.0.0.1", Path("data/node1"))
+    assert (node.port, node.peer_port) == (node.advertise_port, node.advertise_peer_port)
+    assert (node.port, node.peer_port) == (6379, 16379)
+    assert node.join == (("127.0.0.1", 6380), ("127.0.0.1", 6381))
+
+
+def test_derived_defaults_when_their_source_changes_then_follow_it():
+    """The peer port follows the port, the directory the name, the advertised host the host."""
+    node = settings("--node-id", "b", "--port", "7000", "--host", "10.0.0.2")
+
+    assert node.peer_port == 17000
+    assert node.data_dir == Path("data/b")
+    assert node.advertise_host == "10.0.0.2"
+    assert node.join == (("10.0.0.2", 6379), ("10.0.0.2", 6380), ("10.0.0.2", 6381))
+
+
+def test_join_when_its_own_address_is_named_then_leaves_it_out():
+    """Every node may get the same list. An address that occurs twice is asked once."""
+    node = settings(
+        "--port=6380", "--join", "127.0.0.1:6379, 127.0.0.1:6380,[::1]:1,127.0.0.1:6379"
+    )
+
+    assert node.join == (("127.0.0.1", 6379), ("::1", 1))
+
+
+def test_ports_when_they_are_mapped_then_others_are_told_what_they_reach():
+    """A node's own entry in --join is the address that others use."""
+    node = settings(
+        *("--port", "6379", "--advertise-port", "7001", "--advertise-peer-port", "7002"),
+        *("--advertise-host", "10.0.0.1", "--join", "10.0.0.1:7001,10.0.0.2:7001"),
+    )
+
+    assert (node.port, node.peer_port) == (6379, 16379)
+    assert (node.advertise_port, node.advertise_peer_port) == (7001, 7002)
+    assert node.join == (("10.0.0.2", 7001),)
+
+
+def test_bootstrap_expect_when_given_then_one_command_line_does_for_all_nodes():
+    """A node finds out by itself which of the addresses is its own, and takes its name from it."""
+    node = settings(
+        *("--host", "0.0.0.0", "--bootstrap-expect", "3"),
+        *("--join", "192.0.2.1:6379,127.0.0.1:6379,192.0.2.3:6379"),
+    )
+
+    assert (node.advertise_host, node.node_id) == ("127.0.0.1", "127.0.0.1-6379")
+    assert node.data_dir == Path("data/127.0.0.1-6379")
+    assert node.join == (("192.0.2.1", 6379), ("192.0.2.3", 6379))
+    assert settings("--host", "::1", "--bootstrap-expect", "3").node_id == "1-6379"
+
+
+@pytest.fixture
+def ways(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """This machine's address on the way to each of these hosts; no way leads to the others."""
+    ways = {"127.0.0.1": "127.0.0.1", "10.0.0.1": "10.0.0.9", "fd00::1": "fd00::9"}
+
+    class Probe(socket.socket):
+        own = ""
+
+        def connect(self, address: Any) -> None:
+            if address[0] not in ways:
+                raise OSError(errno.ENETUNREACH, "Network is unreachable")
+            self.own = ways[address[0]]
+
+        def getsockname(self) -> tuple[str, int]:
+            return self.own, 40000
+
+    monkeypatch.setattr("kvstore.settings.parsing.socket.socket", Probe)
+    return ways
+
+
+@pytest.mark.parametrize(
+    ("join", "host", "listens_on", "name"),
+    [
+        ("10.0.0.1:6379", "10.0.0.9", "0.0.0.0", "10.0.0.9-6379"),
+        ("10.0.0.2:6379,10.0.0.1:6379", "10.0.0.9", "0.0.0.0", "10.0.0.9-6379"),
+        ("127.0.0.1:6380,10.0.0.1:6379", "10.0.0.9", "0.0.0.0", "10.0.0.9-6379"),
+        ("127.0.0.1:6379,10.0.0.1:6379", "10.0.0.9", "0.0.0.0", "10.0.0.9-6379"),
+        ("[fd00::1]:6379", "fd00::9", "::", "fd00--9-6379"),
+    ],
+)
+def test_learner_when_it_joins_other_machines_then_finds_its_own_address(
+    ways: dict[str, str], join: str, host: str, listens_on: str, name: str
+):
+    """One command does on every machine. The address may change, and the data is found all the same."""
+    node = settings("--learner", "--join", join)
+
+    assert (node.advertise_host, node.host, node.node_id) == (host, listens_on, name)
+    assert (node.data_dir, node.may_be_renamed) == (Path("data/learner-6379"), True)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ("--learner",),
+        ("--learner", "--join=127.0.0.1:6380"),
+        ("--learner", "--join=10.0.0.9:6380"),
+        ("--learner", "--join=10.0.0.1:6379", "--host=127.0.0.1"),
+        ("--join=10.0.0.1:6379",),
+    ],
+)
+def test_learner_when_all_is_on_one_machine_or_it_has_a_host_then_needs_no_address(
+    ways: dict[str, str], flags: tuple[str, ...]
+):
+    """So it was before learners found their address."""
+    ways["10.0.0.9"] = "10.0.0.9"
+
+    node = settings(*flags)
+
+    assert (node.advertise_host, node.host, node.node_id) == ("127.0.0.1", "127.0.0.1", "node1")
+    assert (node.data_dir, node.may_be_renamed) == (Path("data/node1"), False)
+
+
+@pytest.mark.parametrize("first", ["10.0.0.2:1", "127.0.0.1:6380"])
+def test_learner_when_there_is_no_way_to_the_cluster_yet_then_may_start_again(
+    ways: dict[str, str], first: str
+):
+    """So it is while a machine boots. Its own voter is there already, and says nothing about the others."""
+    with pytest.raises(AddressNotHereError, match=r"no way to 10\.0\.0\.3:1 yet: Net"):
+        settings("--learner", f"--join={first},10.0.0.3:1")
+
+
+def test_learner_when_it_has_a_name_then_keeps_it(ways: dict[str, str]):
+    node = settings("--learner", "--join=10.0.0.1:6379", "--node-id=app")
+
+    assert (node.node_id, node.data_dir) == ("app", Path("data/app"))
+    assert not node.may_be_renamed
+
+
+@pytest.mark.parametrize(
+    ("join", "may_come"),
+    [
+        ("192.0.2.1:6379", True),
+        ("127.0.0.1:6379,127.0.0.2:6379", False),
+        ("127.0.0.1:1", False),
+    ],
+)
+def test_advertised_host_when_join_does_not_tell_it_then_it_is_asked_for(join: str, may_come: bool):
+    """That is so if none of the addresses is this machine's (yet), or several, or none at this port."""
+    with pytest.raises(ConfigError, match="--advertise-host") as caught:
+        settings("--host", "0.0.0.0", "--join", join)
+
+    assert isinstance(caught.value, AddressNotHereError) == may_come
+
+
+def test_table_when_compared_with_settings_then_each_row_has_a_field():
+    """Otherwise a flag would be read, and do nothing."""
+    named = {FIELDS.get(row.name, row.name.replace("-", "_")) for row in SETTINGS}
+
+    assert named - {field.name for field in fields(Settings)} == {"election_timeout"}
+
+
+def test_table_when_a_default_is_typed_out_then_means_the_same():
+    """The defaults that --help shows can be typed as values."""
+    for row in SETTINGS:
+        if row.default and row.metavar:
+            assert settings(row.flag, row.default) == settings()
+
+
+def test_help_when_asked_then_shows_every_flag_and_its_default(capsys):
+    """--help has each flag with its default, and commands to copy."""
+    with pytest.raises(SystemExit) as caught:
+        settings("--help")
+
+    text = " ".join(capsys.readouterr().out.split())
+    assert caught.value.code == 0
+    assert "kv_store_server.py --node-id node2 --port 6380" in text
+    for row in SETTINGS:
+        assert row.flag in text
+        assert not row.metavar or f"(default: {row.default_text})" in text
+
+
+# ---- Sources -------------------------------------------------------------------------------------
+
+
+def test_sources_when_all_name_a_setting_then_flag_beats_environment_beats_file(toml):
+    """The order is: defaults, file, environment, command line. Later ones win."""
+    file = toml('port = 1001\nmax-clients = 11\nmax_memory = "1mb"\n')
+
+    node = settings(file, "--port=3001", KV_PORT="2001", KV_MAX_CLIENTS="22")
+
+    assert (node.port, node.max_clients, node.memory_bytes_max) == (3001, 22, 1024**2)
+
+
+def test_file_when_it_names_every_type_then_reads_them(toml):
+    """The file uses TOML's own types. Names may have dashes or underscores."""
+    node = settings(
+        toml(
+            "primary = true\nheartbeat_interval = 1\nelection-timeout = '2.5-3'\n"
+            "join = ['a:1', 'b:2']\nmax-request-bytes = 2048\nlog-format = 'json'\n"
+        )
+    )
+
+    assert node.primary
+    assert (node.heartbeat_interval_s, node.election_timeout_min_s) == (1.0, 2.5)
+    assert node.join == (("a", 1), ("b", 2))
+    assert (node.request_bytes_max, node.log_format) == (2048, "json")
+
+
+def test_file_when_an_editor_on_windows_has_saved_it_then_is_read_or_says_how_to_save_it(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "kv.toml"
+    path.write_bytes(b"\xef\xbb\xbfport = 1001 \r\n")
+    assert parse_settings([f"--config={path}"], {}).port == 1001
+    for encoding in ("utf-16", "latin-1"):
+        path.write_text("port = 1001 # für alle", encoding=encoding)
+        assert "save it as UTF-8" in refusal(f"--config={path}")
+
+
+def test_file_when_the_environment_names_it_then_is_read(toml):
+    """KV_CONFIG names the file, as --config does."""
+    path = toml("port = 1001").partition("=")[2]
+
+    assert settings(KV_CONFIG=path).port == 1001
+    assert settings(KV_CONFIG=path).config == Path(path)
+
+
+def test_origins_when_settings_are_given_then_say_where(toml: Callable[[str], str]) -> None:
+    """A node that can't follow one of them names the place."""
+    file = toml('max-memory = "1gb"\nport = 7000')
+    found = settings(file, "--port=7001", KV_MAX_MEMORY_POLICY="allkeys-lru").origins
+
+    assert found["max-memory"] == f"{file.removeprefix('--config=')}: max-memory"
+    assert (found["port"], found["max-memory-policy"]) == ("--port", "KV_MAX_MEMORY_POLICY")
+    assert "databases" not in found
+
+
+def test_environment_when_a_variable_is_empty_then_counts_as_unset():
+    """Container tools pass on variables that nobody has set."""
+    assert settings(KV_PORT="", KV_PRIMARY="yes") == settings("--primary")
+
+
+# ---- What is wrong is named ----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("prot = 1", "unknown setting 'prot'; did you mean 'port'?"),
+        ("port = '6379'", "port must be an integer, not '6379'"),
+        ("port = true", "port must be an integer, not True"),
+        ("join = [1]", "join must be a string or a list of strings, not [1]"),
+        ("[server]\nport = 1", "unknown setting 'server'"),
+        ("config = 'other.toml'", "unknown setting 'config'"),
+        ("node-id = 'a'\nnode_id = 'b'", "'node-id' stands there twice"),
+        ("port = ", "is not a TOML file"),
+        ("max-clients = 0x" + "f" * 4000, "max-clients: the number is too large"),
+        ("primary = 0x" + "f" * 4000, "primary: the number is too large"),
+        ("join = " + "[" * 5000, "is not a TOML file"),
+        (r'data-dir = "a\u0000b"', "data-dir: expected a path"),
+        ("port = 70000", "port: expected a port from 1 to 65535, not '70000'"),
+    ],
+)
+def test_file_when_it_is_wrong_then_names_file_key_and_remedy(toml, text, said):
+    """An error names the file, the key and what would be right."""
+    message = refusal(toml(text))
+
+    assert "kv.toml" in message
+    assert said in message
+
+
+@pytest.mark.parametrize(
+    ("argv", "said"),
+    [
+        (["--prot", "1"], "unknown argument '--prot'; did you mean '--port'?"),
+        (["--nod", "b"], "unknown argument '--nod'"),
+        (["stray"], "unknown argument 'stray'"),
+        (["--port"], "argument --port: expected one argument"),
+        (["--port", "0"], "--port: expected a port from 1 to 65535, not '0'"),
+        (["--port", "6_379"], "expected a port"),
+        (["--node-id", "../x"], "--node-id: expected 1 to 64 letters"),
+        (["--join", "localhost"], "--join: expected HOST:PORT, not 'localhost'"),
+        (["--join", "::1:6379"], "IPv6 host in brackets"),
+        (["--replication", "sync"], "--replication: expected quorum or async, not 'sync'"),
+        (["--heartbeat-interval", "nan"], "--heartbeat-interval: expected seconds"),
+        (["--election-timeout", "5"], "--election-timeout: expected MIN-MAX in seconds"),
+        (["--election-timeout", "1.2.3-4"], "--election-timeout: expected seconds"),
+        (["--max-memory", "lots"], "--max-memory: expected a size such as"),
+        (["--max-log", "1000"], "--max-log: 1000 is less than 1048576"),
+        (["--restore-from", "b.kvb"], "--restore-from creates a cluster: add --primary"),
+        (["--backup-log", "2d"], "--backup-log keeps the log between backups: add --backup-every"),
+        (["--backup-log", "2d", "--in-memory"], "--in-memory keeps nothing on disk"),
+        (["--backup-log", "2d", "--backup-every", "1h"], "the oldest one is deleted after 8 h"),
+        (["--backup-log", "never"], "--backup-log: expected a time such as 30m, 6h or 1d"),
+        (["--in-memory", "--data-dir", "d"], "--in-memory keeps nothing on disk"),
+        (["--max-clients", "0"], "--max-clients: expected a whole number"),
+        (["--config", "/no/such/file"], "cannot read /no/such/file: No such file"),
+        # Settings that contradict each other:
+        (["--port", "60000"], "--peer-port"),
+        (["--peer-port", "6379"], "are both 6379"),
+        (["--election-timeout", "8-5"], "8 is more than 5"),
+        (["--heartbeat-interval", "2.6"], "has to be 5.2 s or more"),
+        (["--host", "0.0.0.0"], "--advertise-host"),
+        (["--max-request-bytes", "1023"], "1023 is not from 1024 to 67108864"),
+        (["--max-request-bytes", "65mb"], "is not from 1024 to 67108864"),
+    ],
+)
+def test_command_line_when_it_is_wrong_then_names_flag_value_and_remedy(argv, said):
+    """An error names the flag, the value and what would be right. Flags can't be abbreviated."""
+    assert said in refusal(*argv)
+
+
+def test_environment_when_kubernetes_tells_of_a_service_then_it_is_no_setting():
+    """For a service called kv Kubernetes sets KV_PORT, and for one called kv-peer KV_PEER_PORT."""
+    environ = {
+        "KV_PORT": "tcp://10.0.0.1:80",
+        "KV_PEER_PORT": "udp://10.0.0.1:80",
+        "KV_NODE_ID": "a",
+    }
+
+    assert settings(**environ) == settings(KV_NODE_ID="a")
+    assert service_links(environ) == ["KV_PORT", "KV_PEER_PORT"]
+
+
+def test_environment_when_a_value_is_wrong_then_names_the_variable():
+    """Nobody remembers what is in the environment."""
+    said = refusal(KV_PORT="abc")
+
+    assert said == "KV_PORT: expected a port from 1 to 65535, not 'abc'"
+
+
+def test_relations_when_just_met_then_are_accepted():
+    """The limits themselves are allowed."""
+    node = settings("--heartbeat-interval=2.5", "--election-timeout=5-5", "--port=55535")
+
+    assert node.peer_port == 65535
+    assert settings("--port=60000", "--peer-port=60001").peer_port == 60001
+    assert settings("--host=0.0.0.0", "--advertise-host=db1").advertise_host == "db1"
+
+
+def test_timers_when_left_alone_then_a_silent_primary_is_replaced_after_5_to_8_s():
+    """Promise G7, in the core's ticks. ``tests/raft/core/test_paper_rules.py`` shows that it then starts an election."""
+    config = node_config(settings()).in_ticks()
+
+    timers = (config.heartbeat_ticks, config.election_ticks_min, config.election_ticks_max)
+    assert [ticks * TICK_S for ticks in timers] == [2, 5, 8]
+
+
+# ---- Values --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("text", ["67108864", "64MiB", "64mb", "64m", "65536 kB", "67108864b"])
+def test_size_when_written_in_any_unit_then_is_the_same(text):
+    """Every unit is binary: 64mb and 64MiB are both 67108864."""
+    assert parse_size(text) == 64 * 1024**2
+
+
+@pytest.mark.parametrize("text", ["", "-1", "1.5g", "mb", "64 MiBs", "0x10", "1e6", "\u0661"])
+def test_size_when_it_is_none_then_is_refused(text):
+    """Fractions, signs and unknown units are errors, not guesses."""
+    with pytest.raises(ValueError, match="expected a size"):
+        parse_size(text)
+
+
+@pytest.mark.proof
+@given(st.sampled_from([row for row in SETTINGS if row.metavar]), st.text(max_size=30))
+def test_any_text_when_given_as_a_value_then_is_accepted_or_refused_with_the_flag(row, text):
+    """Whatever is typed, the parser raises nothing but ConfigError."""
+    try:
+        settings(f"{row.flag}={text}")
+    except ConfigError as error:
+        assert row.flag in str(error)
+
+
+def test_address_when_ipv6_then_needs_brackets():
+    """``[::1]:6379`` is an address; ``::1:6379`` could be two."""
+    assert Address.parse("[::1]:6379") == ("::1", 6379)
+    assert str(Address("::1", 6379)) == "[::1]:6379"
+    assert str(Address("db1", 6379)) == "db1:6379"
+    with pytest.raises(ValueError, match="brackets"):
+        Address.parse("::1:6379")
+
+
+# ---- Flags that are added to others --------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("given", "merged"),
+    [
+        ([], ["--access-optional", "--http-port=8379"]),
+        (["--http-port", "9379"], ["--access-optional", "--http-port=9379"]),
+        (["--fsync", "no"], ["--fsync=no", "--access-optional", "--http-port=8379"]),
+        (["--http-port="], ["--access-optional"]),
+        (["--access-optional=", "--http-port=1"], ["--http-port=1"]),
+    ],
+)
+def test_merged_flags_when_some_are_given_then_the_others_stay(given, merged):
+    """A password must not go because somebody wants another port."""
+    assert sorted(merged_flags(["--http-port", "8379", "--access-optional"], given)) == sorted(
+        merged
+    )
+
+
+def test_merged_flags_when_a_path_is_relative_then_it_becomes_absolute(tmp_path, monkeypatch):
+    """The flags are used again in other directories."""
+    monkeypatch.chdir(tmp_path)
+
+    flags = merged_flags([], ["--password-file", "pw", "--backup-to=b", "--config", "/etc/kv.toml"])
+
+    assert set(flags) == {
+        f"--password-file={tmp_path}/pw",
+        f"--backup-to={tmp_path}/b",
+        "--config=/etc/kv.toml",
+    }
+
+
+def test_merged_flags_when_one_is_unknown_then_it_is_refused():
+    with pytest.raises(ConfigError, match="did you mean '--http-port'"):
+        merged_flags([], ["--htp-port="])
+
+
+def test_files_when_the_certificate_is_broken_then_the_error_names_it(tmp_path: Path) -> None:
+    """The manager tells it as any wrong flag, before it starts a node."""
+    files = make_certificates(tmp_path)
+    flags = [f"--tls-cert={files.certificate}", f"--tls-key={files.key}"]
+    settings = parse_settings([*flags, f"--tls-ca={files.authority}"], {})
+    check_files(settings)
+    files.certificate.write_text("x")
+
+    with pytest.raises(ConfigError, match=rf"{files.certificate} and .* are not a certificate"):
+        check_files(settings)
+
+
+@pytest.mark.parametrize(
+    ("flags", "seconds"),
+    [
+        ([], 0.0),
+        (["--backup-every", "6h"], None),
+        (["--backup-every", "6h", "--in-memory"], 0.0),
+        (["--backup-every", "6h", "--backup-log", "2d"], 172_800.0),
+        (["--backup-every", "6h", "--backup-log", "no"], 0.0),
+    ],
+)
+def test_backup_log_when_backups_are_made_to_a_disk_then_it_is_kept(
+    flags: list[str], seconds: float | None
+) -> None:
+    """None: as long as the backups, if there is room."""
+    assert parse_settings(flags, {}).backup_log_s == seconds
+
+
+def test_in_memory_when_the_system_has_no_such_place_then_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """macOS has none."""
+    settings = parse_settings(["--in-memory"], {})
+    monkeypatch.setattr("kvstore.settings.validation.MEMORY_DIR", tmp_path / "missing")
+
+    with pytest.raises(ConfigError, match="only Linux has"):
+        check_files(settings)

@@ -1,0 +1,798 @@
+"""The state machine: replies as Redis gives them, versions, the hash, expiry, and what it costs.
+
+Random histories are in ``tests/kvstore/state/test_store_model.py``.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+import sys
+
+import pytest
+
+from kvstore.commands.dispatch import ENTRIES, check
+from kvstore.commands.registry import COMMANDS, INTERNAL
+from kvstore.data.engine.block_strings import VALUE_BYTES_MAX
+from kvstore.data.engine.execution_context import Deadline, ExpiredKeysError
+from kvstore.data.engine.keyspace import EXPIRED_KEYS_BYTES_MAX
+from kvstore.errors import KVError, MismatchError, TooLargeError
+from kvstore.protocol.replies import OK, Reply, SimpleString
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.internal_entries import purge_request
+from kvstore.state.store import HISTORY_ENTRIES, KeyValueStore
+from kvstore.version import PROGRAM
+from raft.core.errors import NewerProgramNeededError
+from tests.support.program import ROOT
+from tests.support.states import apply_one, read_one
+
+NOW = 1_700_000_000_000
+
+
+class Node:
+    """A store, the index of its next entry, and a clock that stands still until it is set."""
+
+    def __init__(self) -> None:
+        self.store = KeyValueStore()
+        self.now_ms = NOW
+
+    def write(self, *argv: bytes) -> Reply:
+        """Applies a command as the next entry; an error becomes ``!`` and its text.
+
+        A request that ``check`` refuses is not proposed, and so not applied.
+        """
+        try:
+            if argv[0] not in INTERNAL:
+                check(argv)
+        except TooLargeError:
+            pass  # a log from before this limit may hold it
+        except KVError as error:
+            return told(error)
+        return told(apply_one(self.store, encode_payload(self.now_ms, argv)))
+
+    def purge(self, *pairs: tuple[bytes, int]) -> Reply:
+        return self.write(*purge_request(pairs))
+
+    def read(self, *argv: bytes) -> Reply:
+        return told(read_one(self.store, argv, self.now_ms))
+
+    def do(self, line: str) -> Reply:
+        """The same for a line of words without blanks; ``""`` is the empty value."""
+        argv = [b"" if word == '""' else word.encode() for word in line.split()]
+        is_write = argv[0].upper() in ENTRIES
+        return self.write(*argv) if is_write else self.read(*argv)
+
+
+def told(reply: Reply) -> Reply:
+    return f"!{reply}" if isinstance(reply, KVError) else reply
+
+
+@pytest.fixture
+def node() -> Node:
+    return Node()
+
+
+# ---- Replies ------------------------------------------------------------------------------------
+
+# Request -> reply: +simple string, !error, or JSON (its strings are bulk strings).
+# Each block has a store of its own. NOW is 1700000000 s.
+# These are the rules that tests/differential can't ask Redis 7.0.15 about, for it has no exact times,
+# no IFEQ, DELEX, CAS or GETS; and a few others, so that a gross mistake shows at once.
+CONVERSATIONS = """
+# set nx
+SET a 1 NX -> +OK
+SET a 2 NX -> null
+GET a -> "1"
+SET a 2 NX GET -> "1"
+GET a -> "1"
+SET b 1 NX GET -> null
+GET b -> "1"
+
+# set ifeq
+SET a 1 IFEQ 1 -> null
+GET a -> null
+SET a 1 -> +OK
+SET a 2 IFEQ x -> null
+SET a 2 IFEQ x GET -> "1"
+GET a -> "1"
+SET a 2 IFEQ 1 -> +OK
+SET a 3 IFEQ 2 GET -> "2"
+GET a -> "3"
+SET a "" IFEQ 3 -> +OK
+SET a 4 IFEQ "" -> +OK
+
+# set and the ttl
+SET a 1 EX 10 -> +OK
+TTL a -> 10
+SET a 2 -> +OK
+TTL a -> -1
+SET a 2 PX 1500 -> +OK
+PTTL a -> 1500
+SET a 3 KEEPTTL -> +OK
+PTTL a -> 1500
+SET a 3 NX EX 99 -> null
+PTTL a -> 1500
+SET a 3 XX -> +OK
+TTL a -> -1
+SET a 3 EX 5 -> +OK
+SET a 4 GET -> "3"
+TTL a -> -1
+SET a 3 EX 5 -> +OK
+SET a 4 IFEQ 3 -> +OK
+TTL a -> -1
+SET b 3 KEEPTTL -> +OK
+TTL b -> -1
+SET a 1 EXAT 1700000007 -> +OK
+PTTL a -> 7000
+SET a 1 PXAT 1700000000007 -> +OK
+PTTL a -> 7
+
+# set in the past
+SET a 1 -> +OK
+SET a 2 PXAT 1700000000000 -> +OK
+GET a -> null
+DBSIZE -> 0
+SET b 1 EXAT 1 -> +OK
+EXISTS b -> 0
+SET a 1 -> +OK
+SET a 2 GET EXAT 1 -> "1"
+DBSIZE -> 0
+
+# incr
+INCR a -> 1
+EXPIRE a 9 -> 1
+INCRBY a 41 -> 42
+DECR a -> 41
+DECRBY a 50 -> -9
+GET a -> "-9"
+TTL a -> 9
+DECR b -> -1
+
+# msetex
+MSETEX 2 a 1 b 2 NX EX 9 -> 1
+MSETEX 2 a 3 c 3 NX -> 0
+MSETEX 2 a 3 c 3 XX -> 0
+MSETEX 2 a 3 b 4 KEEPTTL XX -> 1
+MGET a b c -> ["3", "4", null]
+TTL b -> 9
+MSETEX 1 b 5 -> 1
+TTL b -> -1
+MSETEX 0 a 1 -> !invalid numkeys value
+MSETEX 2 a 1 b -> !wrong number of key-value pairs
+MSETEX 1 a 1 GET -> !syntax error
+MSETEX 1 a 1 EX 0 -> !invalid expire time in 'msetex' command
+
+# increx
+INCREX a UBOUND 1 EX 9 ENX -> [1, 1]
+INCREX a UBOUND 1 EX 99 ENX -> [1, 0]
+INCREX a BYINT 5 EX 99 ENX -> [6, 5]
+TTL a -> 9
+INCREX a BYINT -9 LBOUND 0 SATURATE PERSIST -> [0, -6]
+TTL a -> -1
+INCREX a BYFLOAT 0.1 EX 5 -> [0.1, 0.1]
+INCREX a BYFLOAT 0.2 UBOUND inf -> [0.3, 0.2]
+GET a -> "0.3"
+TTL a -> 5
+INCREX a -> !value is not an integer or out of range
+INCREX a BYFLOAT 1 LBOUND inf SATURATE -> !LBOUND can't be greater than UBOUND
+INCREX a BYFLOAT 1 LBOUND inf UBOUND inf SATURATE -> !increment would produce NaN or Infinity
+INCREX b BYINT 9223372036854775807 -> [9223372036854775807, 9223372036854775807]
+INCREX b -> [9223372036854775807, 0]
+INCREX b BYINT 1 UBOUND -2 SATURATE -> !applied increment would overflow
+INCREX c UBOUND 0 -> [0, 0]
+EXISTS c -> 0
+INCREX c ENX -> !ENX flag requires an expiration
+INCREX c ENX PERSIST -> !syntax error
+
+# fields that expire
+LEVEL 6 test -> +OK
+HEXPIRE h 9 FIELDS 1 a -> [-2]
+HSET h a 1 b 2 c 3 -> 3
+HPEXPIRE h 8001 FIELDS 3 a b x -> [1, 1, -2]
+HTTL h FIELDS 4 a b c x -> [9, 9, -1, -2]
+HSCAN h 0 NOVALUES MATCH [ab] -> ["0", ["a", "b"]]
+HEXPIRE h 9 GT FIELDS 2 a c -> [1, 0]
+HEXPIRE h 8 FIELDS 3 a b c LT -> [1, 1, 1]
+HEXPIRE h 8 NX FIELDS 1 a -> [0]
+HPERSIST h FIELDS 3 b b x -> [1, -1, -2]
+HEXPIRE h 8 XX FIELDS 1 b -> [0]
+HEXPIREAT h 1700000007 FIELDS 1 a -> [1]
+HPTTL h FIELDS 1 a -> [7000]
+HPEXPIRETIME h FIELDS 1 a -> [1700000007000]
+HINCRBY h a 1 -> 2
+HEXPIRETIME h FIELDS 1 a -> [1700000007]
+HSET h a 1 -> 0
+HTTL h FIELDS 1 a -> [-1]
+HEXPIREAT h 1 FIELDS 2 a a -> [2, -2]
+HGETEX h EX 5 FIELDS 2 b x -> ["2", null]
+HSETEX h FNX FIELDS 2 b 3 d 4 -> 0
+HSETEX h FXX FIELDS 2 b 3 d 4 -> 0
+HSETEX h KEEPTTL FIELDS 2 b 3 d 4 -> 1
+HTTL h FIELDS 2 b d -> [5, -1]
+HGETEX h PERSIST FIELDS 1 b -> ["3"]
+HTTL h FIELDS 1 b -> [-1]
+HSETEX h EX 5 FIELDS 1 b 3 -> 1
+HTTL h FIELDS 1 b -> [5]
+HGETDEL h FIELDS 5 b c d b x -> ["3", "3", "4", null, null]
+EXISTS h -> 0
+HEXPIRE h 1 GT LT FIELDS 1 a -> !Multiple condition flags specified
+HEXPIRE h 1 FIELDS 2 a -> !wrong number of arguments
+HEXPIRE h -1 FIELDS 1 a -> !invalid expire time, must be >= 0
+HEXPIRE h 99999999999999 FIELDS 1 a -> !invalid expire time in 'hexpire' command
+HGETEX h EX 1 PERSIST FIELDS 1 a -> !Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified
+HTTL h FIELDS 2 a -> !The `numfields` parameter must match the number of arguments
+
+# del
+DEL a -> 0
+MSET a 1 b 2 c 3 -> +OK
+DEL a x a b -> 2
+DELETE c -> 1
+UNLINK c -> 0
+DBSIZE -> 0
+
+# delex
+DELEX a -> 0
+DELEX a IFEQ 1 -> 0
+SET a 1 -> +OK
+DELEX a IFEQ 2 -> 0
+EXISTS a -> 1
+DELEX a IFEQ 1 -> 1
+SET a 1 -> +OK
+DELEX a -> 1
+EXISTS a -> 0
+
+# expire
+EXPIRE a 10 -> 0
+SET a 1 -> +OK
+EXPIRE a 10 -> 1
+PTTL a -> 10000
+PEXPIRE a 1499 -> 1
+TTL a -> 1
+PEXPIRE a 1500 -> 1
+TTL a -> 2
+PEXPIRE a 499 -> 1
+TTL a -> 0
+EXPIREAT a 1700000005 -> 1
+PTTL a -> 5000
+PEXPIREAT a 1700000000005 -> 1
+PTTL a -> 5
+PEXPIREAT a 9223372036854775807 -> 1
+PTTL a -> 9223370336854775807
+EXPIRE a 9223372036854775807 -> !invalid expire time in 'expire' command
+EXPIRE a x -> !value is not an integer or out of range
+EXPIRE a 1 FOO -> !Unsupported option FOO
+TTL b -> -2
+PTTL b -> -2
+
+# persist
+PERSIST a -> 0
+SET a 1 -> +OK
+PERSIST a -> 0
+EXPIRE a 9 -> 1
+PERSIST a -> 1
+TTL a -> -1
+
+# object
+OBJECT ENCODING a -> null
+MSET a -12 b 12x c 12345678901234567890123456789012345678901234 -> +OK
+APPEND c 5 -> 45
+OBJECT ENCODING a -> "int"
+OBJECT ENCODING b -> "embstr"
+OBJECT encoding c -> "raw"
+OBJECT REFCOUNT b -> 1
+OBJECT IDLETIME b -> 0
+OBJECT FREQ x -> null
+OBJECT FOO -> !unknown subcommand 'FOO'. Try OBJECT HELP.
+OBJECT ENCODING -> !wrong number of arguments for 'object|encoding' command
+
+# rename
+RENAME a a -> !no such key
+RENAMENX a b -> !no such key
+SET a 1 EX 9 -> +OK
+RENAME a a -> +OK
+RENAMENX a a -> 0
+SET b 2 -> +OK
+RENAMENX a b -> 0
+RENAME a b -> +OK
+MGET a b -> [null, "1"]
+TTL b -> 9
+RENAMENX b a -> 1
+TTL a -> 9
+EXISTS b -> 0
+
+# cas, whose versions are indexes of the log
+GETS a -> null
+CAS a 5 x -> !the key is missing, not at version 5
+CAS a 0 x -> 2
+GETS a -> ["x", 2]
+CAS a 0 y -> !the key is at version 2, not at version 0
+CAS a 2 y -> 4
+CAS a 2 z -> !the key is at version 4, not at version 2
+EXPIRE a 9 -> 1
+CAS a 4 z -> !the key is at version 6, not at version 4
+CAS a 6 z -> 8
+TTL a -> -1
+CAS a x z -> !value is not an integer or out of range
+GETS a -> ["z", 8]
+"""
+BLOCKS = [block.splitlines() for block in CONVERSATIONS.strip().split("\n\n")]
+
+
+def expectation(text: str) -> object:
+    """The reply that an answer in ``CONVERSATIONS`` stands for."""
+    if text[0] in "+!":
+        return SimpleString(text[1:]) if text[0] == "+" else text
+
+    def bulk(value: object) -> object:
+        if isinstance(value, list):
+            return [bulk(item) for item in value]
+        return value.encode() if isinstance(value, str) else value
+
+    return bulk(json.loads(text))
+
+
+@pytest.mark.parametrize("steps", [b[1:] for b in BLOCKS], ids=[b[0][2:] for b in BLOCKS])
+def test_command_when_said_is_answered_as_redis_does(node: Node, steps: list[str]) -> None:
+    """Every command answers as its documentation and a Redis server say."""
+    for step in steps:
+        line, answer = step.split(" -> ")
+        reply, expected = node.do(line), expectation(answer)
+
+        assert (line, reply, type(reply)) == (line, expected, type(expected))
+        assert node.store.state_hash == node.store.recompute_state_hash(), line
+
+
+def test_cas_when_refused_tells_the_present_version(node: Node) -> None:
+    """A MismatchError carries the version to try again with."""
+    node.write(b"SET", b"a", b"1")
+
+    reply = apply_one(node.store, encode_payload(NOW, [b"CAS", b"a", b"7", b"2"]))
+
+    assert isinstance(reply, MismatchError)
+    assert reply.version == 1
+
+
+def test_append_when_the_value_would_pass_512_mb_is_refused(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A value may be as long as in Redis (proto-max-bulk-len), and no longer."""
+    assert VALUE_BYTES_MAX == 512 * 1024 * 1024
+    monkeypatch.setattr("kvstore.data.engine.block_strings.VALUE_BYTES_MAX", 4)
+    node.write(b"APPEND", b"a", b"1234")
+
+    reply = node.write(b"APPEND", b"a", b"5")
+
+    assert reply == "!string exceeds maximum allowed size (proto-max-bulk-len)"
+    assert node.read(b"GET", b"a") == b"1234"
+
+
+def test_mget_when_the_values_are_more_than_512_mb_is_refused(node: Node) -> None:
+    """A value that is named often enough would fill the memory, whatever it weighs itself."""
+    count = 32
+    value = bytes(VALUE_BYTES_MAX // count)
+    node.write(b"SET", b"a", value)
+    node.write(b"SET", b"b", b"1")
+
+    assert node.read(b"MGET", *[b"a"] * count, b"none") == [value] * count + [None]
+    reply = read_one(node.store, [b"MGET", *[b"a"] * count, b"b"], NOW)
+    assert isinstance(
+        reply, TooLargeError
+    )  # as a reply: a thread that reads for many clients must not fail
+    assert str(reply) == "the values of one MGET may have 536870912 bytes at most"
+
+
+# ---- Versions, and writes that change nothing ---------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "SET a 2 NX",
+        "SET b 2 XX",
+        "SET a 2 IFEQ x",
+        "SET a 2 NX GET",
+        "SETNX a 2",
+        "GETDEL b",
+        "INCR a",
+        "DEL b",
+        "DELEX a IFEQ y",
+        "EXPIRE b 9",
+        "EXPIRE a 9 GT",
+        "PERSIST a",
+        "CAS a 99 x",
+        "GETEX a",
+        "GETEX a PERSIST",
+        "MSETNX b 1 a 1",
+        'SETRANGE a 9 ""',
+        "INCRBYFLOAT a 1",
+        "RENAME a a",
+        "RENAMENX a a",
+        "COPY b a REPLACE",
+        "MOVE b 1",
+        "SWAPDB 0 0",
+        "SWAPDB 1 2",
+        f"PURGE a {NOW - 1}",
+    ],
+)
+def test_write_when_it_changes_nothing_leaves_version_and_hash(node: Node, line: str) -> None:
+    """A write that is refused, or has nothing to do, is not seen in the state."""
+    node.do("SET a text")
+    before = (node.read(b"GETS", b"a"), node.store.state_hash, node.store.memory_bytes)
+
+    node.do(line)
+
+    assert (node.read(b"GETS", b"a"), node.store.state_hash, node.store.memory_bytes) == before
+    assert node.store.applied_index == 2
+
+
+# ---- The log ------------------------------------------------------------------------------------
+
+
+def test_apply_when_entries_are_not_in_order_asserts(node: Node) -> None:
+    """Every entry is applied once, in order: anything else is our bug and stops the node."""
+    node.write(b"SET", b"a", b"1")
+
+    for index in (1, 3):
+        with pytest.raises(AssertionError):
+            node.store.apply(index, encode_payload(NOW, [b"SET", b"a", b"2"]))
+        with pytest.raises(AssertionError):
+            node.store.skip(index)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b"", b"junk", encode_payload(NOW, [b"NEWCOMMAND", b"a"]), encode_payload(NOW, [b"GET", b"a"])],
+)
+def test_apply_when_the_payload_is_no_write_raises(node: Node, data: bytes) -> None:
+    """Bytes that no check lets through are a newer format or damage: going on would diverge."""
+    with pytest.raises(NewerProgramNeededError):
+        node.store.apply(1, data)
+
+    assert node.store.applied_index == 0
+
+
+@pytest.mark.parametrize(
+    "name",
+    [command.name for command in COMMANDS.values() if "write" in command.flags],
+)
+def test_apply_when_the_check_refuses_the_command_raises_and_changes_nothing(
+    node: Node, name: str
+) -> None:
+    """The primary let it in, so it knows more: an error for an answer would be another state."""
+    node.do("SET x 1")
+    for argc in range(6):
+        argv = [name.encode(), *[b"x"] * argc]
+        index, state_hash = node.store.applied_index, node.store.state_hash
+        try:
+            check(argv)
+        except KVError:
+            with pytest.raises(NewerProgramNeededError):
+                node.store.apply(index + 1, encode_payload(NOW, argv))
+
+            assert (node.store.applied_index, node.store.state_hash) == (index, state_hash)
+
+
+@pytest.mark.slow
+def test_hash_at_when_asked_knows_the_last_indexes_and_no_others(node: Node) -> None:
+    """The hash after each of the last 8192 entries can be asked for, older and later ones not."""
+    hashes = {0: 0}
+    for index in range(1, HISTORY_ENTRIES + 101):
+        node.write(b"INCR", b"a")
+        hashes[index] = node.store.state_hash
+
+    assert len(set(hashes.values())) == len(hashes)
+    oldest = 101
+    for index in (-1, 0, oldest - 1, HISTORY_ENTRIES + 101):
+        assert node.store.hash_at(index) is None
+    for index in (oldest, 5000, HISTORY_ENTRIES + 100):
+        assert node.store.hash_at(index) == hashes[index]
+    assert KeyValueStore().hash_at(0) == 0
+    assert KeyValueStore().hash_at(-1) is None
+
+
+# ---- The state hash -----------------------------------------------------------------------------
+
+
+def store_of(*rows: tuple[bytes, bytes, int, int], level: int = 1) -> KeyValueStore:
+    """A store with these keys, values, versions and deadlines (0: none), written in this order.
+
+    Versions are log indexes, so another order of writing needs another way into the store.
+    """
+    store = KeyValueStore()
+    if level > 1:
+        store.keys.hash_cheaply()
+    for row in rows:
+        key, value, store.moment.next_revision, deadline_ms = row
+        store.keys.put(key, value, Deadline(deadline_ms) if deadline_ms else None)
+    return store
+
+
+def test_state_hash_when_keys_were_written_in_another_order_is_the_same() -> None:
+    """Equal states have equal hashes, whatever way led there."""
+    rows = [(b"k%d" % i, b"v%d" % i, i + 1, NOW + i if i % 3 else 0) for i in range(50)]
+    shuffled = rows[:]
+    random.Random(7).shuffle(shuffled)
+    detour = [(b"k3", b"other", 99, NOW), (b"k4", b"other", 98, 0), *shuffled]
+
+    expected = store_of(*rows).state_hash
+
+    assert store_of(*shuffled).state_hash == expected
+    assert store_of(*detour).state_hash == expected
+    assert 0 < expected < 2**64
+
+
+@pytest.mark.parametrize("level", [1, PROGRAM.level])
+def test_state_hash_when_any_part_differs_is_another(level: int) -> None:
+    """Key, value, version and deadline all count, and none can pass for a part of its neighbour."""
+    states: list[list[tuple[bytes, bytes, int, int]]] = [
+        [],
+        [(b"ab", b"c", 1, 0)],
+        [(b"a", b"bc", 1, 0)],
+        [(b"ab", b"d", 1, 0)],
+        [(b"ab", b"c", 2, 0)],
+        [(b"ab", b"c", 1, 5)],
+        [(b"ab", b"c", 5, 1)],
+        [(b"a", b"x", 1, 0), (b"b", b"y", 1, 0)],
+        [(b"a", b"y", 1, 0), (b"b", b"x", 1, 0)],
+    ]
+
+    assert len({store_of(*rows, level=level).state_hash for rows in states}) == len(states)
+
+
+# ---- Expiry -------------------------------------------------------------------------------------
+
+
+def test_stamp_when_it_goes_backwards_counts_as_the_last_one(node: Node) -> None:
+    """A primary with a slower clock resurrects nothing and gives no shorter lives (promise G5)."""
+    node.write(b"SET", b"a", b"1", b"PX", b"100")
+    node.now_ms = NOW + 100
+    node.write(b"SET", b"other", b"1")
+    node.now_ms = NOW - 3_600_000
+
+    assert node.write(b"GETSET", b"a", b"2") is None
+    assert node.write(b"SET", b"b", b"1", b"PX", b"50") == OK
+    assert node.store.last_stamp_ms == NOW + 100
+    assert node.read(b"PTTL", b"b") == 50
+
+
+@pytest.mark.parametrize(
+    ("line", "reply"),
+    [
+        ("SET a 2 NX", OK),
+        ("SET a 2 XX", None),
+        ("SET a 2 GET", None),
+        ("SET a 2 IFEQ 1", None),
+        ("SET a 2 KEEPTTL", OK),
+        ("SETNX a 2", 1),
+        ("GETSET a 2", None),
+        ("GETDEL a", None),
+        ("APPEND a 2", 1),
+        ("INCR a", 1),
+        ("DEL a", 0),
+        ("DELEX a IFEQ 1", 0),
+        ("EXPIRE a 10", 0),
+        ("PERSIST a", 0),
+        ("GETEX a EX 9", None),
+        ("MSETNX a 2 b 2", 1),
+        ("SETRANGE a 1 2", 2),
+        ("INCRBYFLOAT a 2", b"2"),
+        ("RENAME a b", "!no such key"),
+        ("COPY a b", 0),
+        ("MOVE a 1", 0),
+        ("CAS a 1 2", "!the key is missing, not at version 1"),
+        ("CAS a 0 2", 2),
+    ],
+)
+def test_write_when_its_key_is_due_finds_no_key(node: Node, line: str, reply: object) -> None:
+    """A key whose deadline is at or before the entry's stamp is absent for it, and goes."""
+    node.write(b"SET", b"a", b"1", b"PX", b"100")
+    node.now_ms = NOW + 100
+
+    assert node.do(line) == reply
+    left = node.read(b"PTTL", b"a")  # raises if the old deadline were still there
+    assert left == (-1 if node.read(b"EXISTS", b"a") else -2)
+    assert node.store.state_hash == node.store.recompute_state_hash()
+
+
+def test_write_when_another_key_is_due_leaves_that_one(node: Node) -> None:
+    """An expired key stays until an entry touches it: an apply costs as much as the entry names."""
+    node.write(b"SET", b"a", b"1", b"PX", b"100")
+    node.now_ms = NOW + 1000
+    node.write(b"SET", b"b", b"1")
+
+    assert node.read(b"DBSIZE") == 2
+    assert len(node.store) == 2
+
+
+def test_purge_when_the_deadline_is_exactly_the_named_one_deletes(node: Node) -> None:
+    """The stored deadline must equal the named one and have passed."""
+    node.write(b"SET", b"a", b"1", b"PX", b"100")
+
+    replies = [node.purge((b"a", NOW + 100))]  # not due yet
+    node.now_ms = NOW + 100
+    replies += [node.purge((b"a", NOW + 99)), node.purge((b"a", NOW + 101))]
+    before = len(node.store)
+    replies.append(node.purge((b"a", NOW + 100), (b"a", NOW + 100), (b"missing", NOW)))
+
+    assert replies == [0, 0, 0, 1]
+    assert (before, len(node.store)) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    "line", ["SET a 2", "SET a 2 EX 100", "PERSIST a", "EXPIRE a 100", "DEL a"]
+)
+def test_purge_when_late_or_twice_does_nothing(node: Node, line: str) -> None:
+    """A purge that a former primary proposed can't take what was written since."""
+    node.write(b"SET", b"a", b"1", b"PX", b"100")
+    node.do(line)
+    node.now_ms = NOW + 100
+    before = node.store.state_hash
+
+    assert node.purge((b"a", NOW + 100)) == 0
+    assert node.purge((b"a", NOW + 100)) == 0
+    assert node.store.state_hash == before
+
+
+@pytest.mark.parametrize(
+    ("line", "seen"),
+    [
+        ("GET a", None),
+        ("GETS a", None),
+        ("STRLEN a", 0),
+        ("TYPE a", "none"),
+        ("TTL a", -2),
+        ("PTTL a", -2),
+        ("MGET b a", [b"1", None]),
+        ("EXISTS b a", 1),
+        ("KEYS *", [b"b"]),
+        ("SCAN 0", [b"0", [b"b"]]),
+        ("GETRANGE a 0 0", b""),
+        ("PEXPIRETIME a", -2),
+        ("OBJECT ENCODING a", None),
+    ],
+)
+def test_read_when_a_key_is_due_asks_for_a_stamp(node: Node, line: str, seen: object) -> None:
+    """No answer rests on a reader's own clock, except those that may be stale. The log alone deletes."""
+    node.do("SET b 1 EX 1000")
+    node.do("SET a 1 PX 100")
+    node.now_ms = NOW + 99
+    assert node.do(line) != seen
+    node.now_ms = NOW + 100
+    before = node.store.state_hash
+
+    with pytest.raises(ExpiredKeysError):
+        node.do(line)
+    assert read_one(node.store, line.encode().split(), node.now_ms, stale=True) == seen
+
+    assert node.store.state_hash == before
+    node.purge()
+    assert node.do(line) == seen
+
+
+@pytest.mark.parametrize("line", ["GET b", "MGET b", "EXISTS b c", "KEYS b*", "DBSIZE", "TTL b"])
+def test_read_when_only_other_keys_are_due_answers(node: Node, line: str) -> None:
+    """A read waits for no purge that its answer doesn't depend on."""
+    node.do("SET b 1")
+    node.do("SET a 1 PX 100")
+    node.now_ms = NOW + 1000
+
+    node.do(line)
+
+
+def test_due_when_keys_are_large_then_one_purge_deletes_few_of_them(node: Node) -> None:
+    """A PURGE is an entry of the log, which has to fit into a frame; a key alone always does."""
+    part = EXPIRED_KEYS_BYTES_MAX // 4
+    large = [b"%d" % number + bytes(part) for number in range(9)]
+    huge = b"huge" + bytes(2 * EXPIRED_KEYS_BYTES_MAX)
+    for key in (*large, huge, b"small"):
+        node.write(b"SET", key, b"v", b"PX", b"1")
+    node.now_ms = NOW + 1
+    rounds = []
+    while pairs := node.store.due(node.now_ms, 500):
+        rounds.append([len(key) for key, _ in pairs])
+        node.purge(*pairs)
+
+    assert sum(map(len, rounds)) == 11
+    assert [sum(sizes) for sizes in rounds if len(sizes) > 1 and sum(sizes) > 4 * part] == []
+    assert [len(huge)] in rounds
+    assert node.read(b"KEYS", b"*") == []
+
+
+def test_due_when_asked_names_the_earliest_until_they_are_purged(node: Node) -> None:
+    """The primary learns what to purge, earliest first; a proposal that failed loses nothing."""
+    for number in (3, 1, 4, 2):
+        node.write(b"SET", b"k%d" % number, b"v", b"PX", b"%d" % number)
+    node.write(b"PEXPIREAT", b"k1", b"%d" % (NOW + 1))  # the same deadline again
+    node.write(b"PERSIST", b"k2")
+    expected = [(b"k1", NOW + 1), (b"k3", NOW + 3)]
+
+    assert node.store.due(NOW, 10) == []
+    assert node.store.due(NOW + 3, 10) == expected
+    assert node.store.due(NOW + 3, 10) == expected
+    assert node.store.due(NOW + 3, 1) == expected[:1]
+    node.now_ms = NOW + 3
+    node.purge(*expected)
+    assert node.store.due(NOW, 10) == []
+    assert node.store.due(NOW + 4, 10) == [(b"k4", NOW + 4)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", ["SET a 1 EX 9", "PERSIST a", "SET a 1", "DEL a", "FLUSHALL"])
+def test_deadlines_when_replaced_for_ever_do_not_pile_up(node: Node, line: str) -> None:
+    """The heap behind ``due`` is bounded by the deadlines there are, not by those there were."""
+    for number in range(3000):
+        node.write(b"SET", b"a", b"1", b"EX", b"%d" % (number + 1))
+        node.do(line)
+
+    assert sum(map(len, node.store.keys._heaps)) <= 1003
+
+
+@pytest.mark.slow
+def test_due_when_deadlines_were_tidied_up_still_names_the_rest(node: Node) -> None:
+    """The heap is rebuilt now and then: what is in it must be purged all the same (G5)."""
+    for number in range(3000):
+        node.write(b"SET", b"k%d" % number, b"1", b"PX", b"%d" % (number + 1))
+    for number in range(2999):
+        node.do(f"PERSIST k{number}")
+    assert sum(map(len, node.store.keys._heaps)) < 2000, "it was rebuilt"
+
+    assert [key for key, _ in node.store.due(NOW + 10_000, 10)] == [b"k2999"]
+
+
+# ---- Memory -------------------------------------------------------------------------------------
+
+
+def test_memory_bytes_when_everything_is_deleted_is_zero_again(node: Node) -> None:
+    """The estimate is kept by adding and taking away, and nothing is lost on the way."""
+    node.do("MSET a 1 b 22 c 333")
+    three = node.store.memory_bytes
+    node.do("EXPIRE a 100")
+    node.do("EXPIRE a 200")
+    with_deadline = node.store.memory_bytes
+    node.do("APPEND b 4444")
+    node.do("PERSIST a")
+
+    assert node.store.memory_bytes == three + 4
+    assert with_deadline > three > 6
+    node.do("EXPIRE c 100")
+    node.do("DEL a b c")
+    assert node.store.memory_bytes == 0
+    node.do("SET a 1 EX 5")
+    node.do("FLUSHALL")
+    assert node.store.memory_bytes == 0
+
+
+MEMORY_PROGRAM = """
+import json, sys
+import psutil
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.store import KeyValueStore
+
+store, process = KeyValueStore(), psutil.Process()
+before = process.memory_info().rss
+for index in range(1, 1_000_001):
+    argv = [b"SET", b"key:%012d" % index, b"v" * 64, *sys.argv[1].encode().split()]
+    store.apply(index, encode_payload(1_700_000_000_000, argv))
+rss = process.memory_info().rss - before
+print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
+"""
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(("options", "megabytes_max"), [("", 450), ("EX 1000", 600)])
+def test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated(
+    options: str, megabytes_max: int
+) -> None:
+    """A node with a million small keys fits in 600 MB: 150 for log and threads, the rest here."""
+    run = subprocess.run(
+        [sys.executable, "-c", MEMORY_PROGRAM, options],
+        cwd=ROOT,
+        capture_output=True,
+        check=True,
+        timeout=600,
+    )
+
+    measured = json.loads(run.stdout)
+    assert measured["rss"] < megabytes_max << 20
+    assert measured["estimate"] == pytest.approx(measured["rss"], rel=0.2)

@@ -1,0 +1,534 @@
+"""Raft by the paper: the rules of terms, elections, replication and safety.
+
+Durability and the size of messages are in ``tests/raft/core/test_ready.py``; what the thesis adds
+(pre-vote, check-quorum, reads, membership) in ``tests/raft/core/test_thesis_rules.py``. The ordinary course
+of all this is told by ``tests/raft/scenarios``, and not repeated here.
+"""
+
+from __future__ import annotations
+
+import random
+from itertools import pairwise
+
+import pytest
+
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.errors import NoLeaderError, NotLeaderError
+from raft.core.log import RaftLog
+from raft.core.messages import AppendReply, ImpossibleMessageError, VoteReply, VoteRequest
+from raft.core.ready import RaftConfig, Role
+from tests.raft.support.raft_servers import (
+    CONFIG,
+    Readers,
+    acknowledge,
+    answer,
+    append,
+    appends,
+    elect,
+    flush,
+    lead,
+    log_of,
+    member,
+    put_member,
+    replies,
+    server,
+    terms,
+    time_out,
+)
+
+
+def request_vote(term: int, last_index: int = 0, last_term: int = 0, by: str = "b") -> VoteRequest:
+    return VoteRequest(by, "a", term, last_index, last_term, False)
+
+
+def votes_for(core: RaftCore, request: VoteRequest) -> bool:
+    (reply,) = replies(core, request)
+    assert isinstance(reply, VoteReply)
+    return reply.granted
+
+
+def candidate(name: str = "a", voters: str = "abc") -> RaftCore:
+    """A candidate of term 1. Its own vote is on disk, and its requests are sent."""
+    core = server(name, voters)
+    time_out(core)
+    for voter in core.membership.voters:
+        if voter != name and core.role is Role.PRE_CANDIDATE:
+            core.step(VoteReply(voter, name, 1, True, True))
+    flush(core)
+    assert core.role is Role.CANDIDATE
+    return core
+
+
+# ---- Terms (paper 5.1) -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
+def test_server_of_any_role_follows_a_newer_term(role: Role) -> None:
+    """A server that sees a newer term takes it over and becomes a follower."""
+    core = server() if role is Role.FOLLOWER else candidate()
+    if role is Role.LEADER:
+        core = lead()
+    assert core.role is role
+
+    core.step(append(7))
+
+    assert (core.role, core.term, core.leader_id) == (Role.FOLLOWER, 7, "b")
+
+
+def test_requests_of_an_older_term_are_refused_with_the_newer_one() -> None:
+    """Without an answer, a stale leader or candidate would stay behind for ever."""
+    core = server(term=5)
+
+    assert replies(core, append(4, *log_of(4))) == [AppendReply("a", "b", 5, False, 0, 0)]
+    assert replies(core, request_vote(4)) == [VoteReply("a", "b", 5, False, False)]
+    assert core.log.last_index == 0
+
+
+def test_replies_of_an_older_term_are_ignored() -> None:
+    """An answer to an earlier leadership says nothing about this one."""
+    core = elect(server(log=log_of(1, 1, 1)))
+
+    core.step(AppendReply("b", "a", core.term - 1, True, core.log.last_index, 9))
+    core.step(VoteReply("b", "a", core.term - 1, False, False))
+
+    assert core.leadership.progress["b"].match_index == 0
+    assert core.leadership.progress["b"].acked_round == 0
+    assert core.role is Role.LEADER
+
+
+# ---- Leader election (paper 5.2) ---------------------------------------------------------------
+
+
+def test_leader_sends_heartbeats_to_all_at_each_interval() -> None:
+    """Heartbeats without entries hold the leadership."""
+    core = lead()
+    acknowledge(core, "b", "c")
+
+    for _ in range(CONFIG.heartbeat_ticks - 1):
+        core.tick()
+        assert not core.leadership.append_for("b")
+    core.tick()
+
+    for follower in "bc":
+        (heartbeat,) = appends(core, follower)
+        assert (heartbeat.entries, heartbeat.round) == ((), core.leadership.round)
+
+
+def test_timeout_is_drawn_anew_for_every_election() -> None:
+    """Timeouts lie in the interval and differ, so a split vote is soon resolved."""
+    core = server()
+    campaigns = [0]
+    for now in range(1, 4000):
+        core.tick()
+        if flush(core):
+            campaigns.append(now)
+
+    pauses = [later - earlier for earlier, later in pairwise(campaigns)]
+    assert set(pauses) == set(range(CONFIG.election_ticks_min, CONFIG.election_ticks_max + 1))
+
+
+def test_stepping_down_within_a_term_keeps_the_vote() -> None:
+    """If it forgot its vote, it could vote twice, and a term could have two leaders."""
+    core = candidate()
+    core.step(append(1, sender="c"))
+    flush(core)
+    assert (core.role, core.voted_for) == (Role.FOLLOWER, "a")
+    leader = lead()
+    leader.step_down()
+
+    assert leader.voted_for == "a"
+    assert not votes_for(leader, request_vote(leader.term, 9, leader.term))
+
+
+def test_timer_starts_again_when_a_vote_is_granted_and_not_when_it_is_refused() -> None:
+    """Only a candidate that may become the leader gets time to win (paper figure 2)."""
+
+    def ticks_left(request: VoteRequest) -> int:
+        core = server(log=log_of(1))
+        for _ in range(CONFIG.election_ticks_min - 1):
+            core.tick()
+        replies(core, request)
+        for ticks in range(1, 100):
+            core.tick()
+            if core.role is not Role.FOLLOWER:
+                return ticks
+        raise AssertionError("never campaigned")
+
+    undisturbed = ticks_left(request_vote(1))  # its log is too short: refused
+    granted = ticks_left(request_vote(2, 1, 1))
+
+    assert granted == undisturbed + CONFIG.election_ticks_min - 1
+
+
+def test_timer_starts_again_on_appends_of_the_current_leader_only() -> None:
+    """A stale leader must not keep the others from an election (paper figure 2)."""
+    core = server(term=2)
+    for _ in range(CONFIG.election_ticks_max * 3):
+        core.tick()
+        replies(core, append(2))
+    assert (core.role, core.leader_id) == (Role.FOLLOWER, "b")
+
+    for _ in range(CONFIG.election_ticks_max):
+        core.tick()
+        replies(core, append(1, sender="c"))
+
+    assert core.role is Role.PRE_CANDIDATE
+
+
+@pytest.mark.parametrize("size", [2, 3, 4, 5])
+def test_candidate_wins_with_the_votes_of_a_majority(size: int) -> None:
+    """Its own vote counts."""
+    core = candidate(voters="abcde"[:size])
+
+    for voter in "bcde"[: size // 2]:
+        assert core.role is Role.CANDIDATE
+        core.step(VoteReply(voter, "a", 1, True, False))
+
+    assert (core.role, core.term) == (Role.LEADER, 1)
+
+
+def test_server_that_is_alone_leads_after_its_first_tick() -> None:
+    """No other leader can be alive, so it need not wait. Its vote is synced all the same."""
+    core = server(voters="a", log=log_of(3))
+
+    core.tick()
+    assert (core.role, core.term) == (Role.CANDIDATE, 4)
+    flush(core)
+
+    assert core.role is Role.LEADER
+
+
+def test_votes_are_counted_by_voter_not_by_message() -> None:
+    """The network may deliver a vote twice."""
+    core = candidate(voters="abcde")
+
+    for _ in range(5):
+        core.step(VoteReply("b", "a", 1, True, False))
+    assert (core.role, core.term) == (Role.CANDIDATE, 1)
+    core.step(VoteReply("c", "a", 1, True, False))
+
+    assert core.role is Role.LEADER
+
+
+def test_candidate_refused_by_a_majority_is_a_follower_again() -> None:
+    """It can't win this term any more."""
+    core = candidate()
+
+    core.step(VoteReply("b", "a", 1, False, False))
+    assert core.role is Role.CANDIDATE
+    core.step(VoteReply("c", "a", 1, False, False))
+
+    assert (core.role, core.term) == (Role.FOLLOWER, 1)
+
+
+def test_candidate_that_hears_the_leader_of_its_term_follows_it() -> None:
+    """Another server has won. A late vote does not change that."""
+    core = candidate()
+
+    answer(core, append(1, *log_of(1), sender="c"))
+    core.step(VoteReply("b", "a", 1, True, False))
+
+    assert (core.role, core.leader_id, core.log.last_index) == (Role.FOLLOWER, "c", 1)
+
+
+def test_second_leader_in_one_term_is_not_believed() -> None:
+    """A majority has elected the first one, and votes only once (paper figure 3)."""
+    follower, leader = server(), lead()
+    follower.step(append(1, sender="b"))
+
+    for core in (follower, leader):
+        with pytest.raises(ImpossibleMessageError, match="two leaders"):
+            core.step(append(1, *log_of(1), sender="c"))
+
+    assert (follower.leader_id, follower.log.last_index) == ("b", 0)
+    assert leader.role is Role.LEADER
+
+
+def test_answer_to_what_was_not_sent_moves_nothing() -> None:
+    """Neither the commit index nor a read may rest on it."""
+    core = lead()
+    core.propose([b"x"])
+    reads = Readers(core)
+    reads.add("r")
+
+    for match_index, round_ in ((core.log.last_index + 1, 0), (0, core.leadership.round + 1)):
+        with pytest.raises(ImpossibleMessageError, match="not sent"):
+            core.step(AppendReply("b", "a", core.term, True, match_index, round_))
+
+    assert core.log.commit_index < core.log.last_index
+    assert reads.take() == []
+
+
+# ---- Log replication (paper 5.3) ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize("size", [2, 3, 4, 5])
+def test_entry_is_committed_once_a_majority_holds_it(size: int) -> None:
+    """The leader's own copy counts."""
+    core = elect(server(voters="abcde"[:size]))
+    index = core.propose([b"x"])
+    flush(core)
+
+    for follower in "bcde"[: size // 2]:
+        assert core.log.commit_index == 0
+        acknowledge(core, follower)
+
+    assert core.log.commit_index == index
+
+
+def test_committed_entries_are_given_in_order_and_once_they_are_known() -> None:
+    """Entries after the commit index must not be applied (paper figure 2)."""
+    core = server()
+    answer(core, append(1, *log_of(1, 1, 1), commit=2))
+
+    assert core.entries_to_apply(1, 1 << 20) == tuple(log_of(1, 1))
+    core.applied_to(2)
+    assert core.entries_to_apply(3, 1 << 20) == ()
+    with pytest.raises(AssertionError):
+        core.applied_to(3)
+
+
+def test_nothing_is_given_to_apply_after_a_restart_until_a_leader_commits() -> None:
+    """The commit index is volatile. An entry that is only on disk may still be replaced.
+
+    Source: paper figure 2 (state).
+    """
+    entries = log_of(1, 1, 1)
+    log = RaftLog(3, [(1, 1)], entries[2:])
+    core = RaftCore("a", CONFIG, log, HardState(1, None), [], random.Random(1))
+
+    assert core.entries_to_apply(1, 1 << 20) == ()
+    core.step(append(1, after=(3, 1), commit=1, heartbeat=1))
+    assert core.entries_to_apply(1, 1 << 20) is None  # committed, but to be read from disk
+
+
+def test_follower_refuses_what_only_a_leader_can_do() -> None:
+    """The error names the leader, as soon as the follower knows it."""
+    core = server()
+    for request in (
+        lambda: core.propose([b"x"]),
+        core.read_index,
+        lambda: core.transfer_to("b"),
+        lambda: put_member(core, member("d", voter=False)),
+    ):
+        with pytest.raises(NoLeaderError):
+            request()
+    core.step(append(1, sender="b"))
+
+    with pytest.raises(NotLeaderError) as refused:
+        core.propose([b"x"])
+
+    assert refused.value.leader == member("b")
+    assert core.log.last_index == 0
+
+
+@pytest.mark.parametrize(
+    ("prev", "hint"),
+    [
+        ((7, 3), (5, 3)),  # beyond the end: may agree at the end
+        ((5, 5), (5, 3)),  # our term is older there: may agree there
+        ((5, 2), (2, 1)),  # our terms are newer: skip all of them
+        ((3, 1), (2, 1)),
+    ],
+)
+def test_follower_without_the_previous_entry_refuses_and_says_where_it_may_agree(
+    prev: tuple[int, int], hint: tuple[int, int]
+) -> None:
+    """This is the consistency check. The hint lets the leader skip whole terms."""
+    core = server(log=log_of(1, 1, 3, 3, 3), term=5)
+
+    reply = answer(core, append(5, Entry(prev[0] + 1, 5, EntryKind.NOOP, b""), after=prev))
+
+    assert (reply.success, reply.prev_index) == (False, prev[0])
+    assert (reply.hint_index, reply.hint_term) == hint
+    assert core.log.last_index == 5
+
+
+def test_conflicting_entries_are_replaced_with_all_that_follow() -> None:
+    """The leader's log is right. Source: paper 5.3, figure 2 (AppendEntries, receiver 3 and 4)."""
+    core = server(log=log_of(1, 1, 2, 2))
+    new = Entry(3, 4, EntryKind.COMMAND, b"new")
+
+    reply = answer(core, append(4, log_of(1, 1)[1], new, after=(1, 1)))
+
+    assert (reply.success, reply.match_index) == (True, 3)
+    assert terms(core) == [1, 1, 4]
+    assert core.truncated_count == 2
+
+
+@pytest.mark.parametrize(
+    ("after", "entries", "leader_commit", "expected"),
+    [
+        ((2, 1), 0, 9, 2),  # a heartbeat verifies up to its previous entry
+        ((1, 1), 1, 9, 2),
+        ((4, 1), 0, 3, 3),
+        ((4, 1), 0, 0, 1),  # never lower
+    ],
+)
+def test_follower_commits_no_further_than_the_message_verified(
+    after: tuple[int, int], entries: int, leader_commit: int, expected: int
+) -> None:
+    """To min(leaderCommit, index of last new entry), and never back (paper figure 2)."""
+    log = log_of(1, 1, 1, 1)
+    core = server(log=log)
+    answer(core, append(2, after=(1, 1), commit=1, heartbeat=1))
+
+    new = log[after[0] : after[0] + entries]
+    answer(core, append(2, *new, after=after, commit=leader_commit, heartbeat=1))
+
+    assert core.log.commit_index == expected
+
+
+def test_committed_entry_is_never_replaced() -> None:
+    """A leader that tries this is broken, so it is not believed (paper figure 3)."""
+    core = server()
+    answer(core, append(1, *log_of(1), commit=1))
+
+    with pytest.raises(ImpossibleMessageError, match="replace 1, a committed entry"):
+        core.step(append(2, Entry(1, 2, EntryKind.NOOP, b"")))
+
+    assert terms(core) == [1]
+
+
+def test_match_index_never_goes_back() -> None:
+    """Replies may arrive in another order, but what was on a follower's disk is still there."""
+    core = lead()
+    index = core.propose([b"x", b"y"]) + 1
+    appends(core, "b")
+
+    acknowledge(core, "b", index=index)
+    acknowledge(core, "b", index=1)
+
+    assert core.leadership.progress["b"].match_index == index
+    assert core.leadership.progress["b"].next_index == index + 1
+
+
+def test_stale_refusal_does_not_move_a_follower_back() -> None:
+    """It was sent before the follower acknowledged the entries that it refused."""
+    core = lead()
+    match_index = core.leadership.progress["b"].match_index
+
+    core.step(AppendReply("b", "a", core.term, False, 0, 0, match_index, 0, 0))
+
+    assert core.leadership.progress["b"].next_index == match_index + 1
+    assert appends(core, "b") == []
+
+
+def test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_more() -> None:
+    """It has lost entries: an old copy of its directory was put back, or its disk lied.
+
+    Its vote may have elected a leader without committed entries already. And entries were committed
+    by what it acknowledged, so its match index has to stay.
+    """
+    core = lead()
+    match_index = core.leadership.progress["b"].match_index
+    refusal = AppendReply("b", "a", core.term, False, 0, core.leadership.round, match_index, 0, 0)
+    core.step(refusal)
+    assert (
+        core.take_notices() == core.leadership.troubles == []
+    )  # sent before "b" acknowledged, perhaps
+
+    for _ in range(core.config.heartbeat_ticks):
+        core.tick()
+    core.step(refusal._replace(round=core.leadership.round))
+    core.step(refusal._replace(round=core.leadership.round))
+
+    [trouble] = core.leadership.troubles
+    assert "b has lost entries that it had acknowledged" in trouble
+    assert core.take_notices() == [trouble]
+    assert core.leadership.progress["b"].match_index == match_index
+    acknowledge(core, "c")
+    assert core.role is Role.LEADER
+
+
+def test_reply_of_a_stranger_is_ignored() -> None:
+    """A server that is no member has no say."""
+    core = lead()
+
+    core.step(AppendReply("z", "a", core.term, True, 1, 1))
+
+    assert "z" not in core.leadership.progress
+
+
+def test_refused_leader_backs_up_by_terms_not_by_entries() -> None:
+    """Hundreds of different entries in two terms take only a few messages (paper 5.3)."""
+    leader = elect(server("a", log=log_of(*[1] * 3, *[4] * 300)))
+    follower = server("b", log=log_of(*[1] * 3, *[2] * 200, *[3] * 200))
+
+    rounds = 0
+    while leader.leadership.progress["b"].match_index < leader.log.last_index:
+        rounds += 1
+        (message,) = appends(leader, "b")
+        leader.step(answer(follower, message))
+
+    assert rounds <= 4
+    assert terms(follower) == terms(leader)
+
+
+FIGURE_7 = {
+    "a": [1, 1, 1, 4, 4, 5, 5, 6, 6],
+    "b": [1, 1, 1, 4],
+    "c": [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 6],
+    "d": [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 7, 7],
+    "e": [1, 1, 1, 4, 4, 4, 4],
+    "f": [1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
+}
+
+
+@pytest.mark.parametrize("case", FIGURE_7)
+def test_leader_brings_every_follower_of_figure_7_to_its_own_log(case: str) -> None:
+    """Whether entries are missing, extra, or both: in the end the logs are equal.
+
+    Source: paper figure 7.
+    """
+    leader_log = log_of(1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
+    leader = elect(server("a", "abc", log=leader_log, term=7))
+    follower = server("b", "abc", log=log_of(*FIGURE_7[case]), term=7)
+
+    for _ in range(10):
+        for message in appends(leader, "b"):
+            for reply in replies(follower, message):
+                leader.step(reply)
+
+    assert terms(follower) == [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 8]
+    assert leader.leadership.progress["b"].match_index == 11
+
+
+# ---- Safety (paper 5.4) ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("last_index", "last_term", "granted"),
+    [(2, 2, True), (3, 2, True), (1, 2, False), (1, 3, True), (9, 1, False)],
+)
+def test_vote_is_denied_to_a_log_that_is_less_up_to_date(
+    last_index: int, last_term: int, granted: bool
+) -> None:
+    """So every leader holds all committed entries (paper 5.4.1)."""
+    core = server(log=log_of(1, 2))
+
+    assert votes_for(core, request_vote(4, last_index, last_term)) is granted
+    assert core.term == 4
+
+
+def test_leader_commits_only_entries_of_its_own_term_by_counting() -> None:
+    """An old entry may still be replaced, even on a majority.
+
+    An entry of the own term commits it too.
+
+    Source: paper 5.4.2, figure 8.
+    """
+    core = elect(server(log=log_of(1, 2), term=3))
+
+    acknowledge(core, "b", "c", index=2)
+    assert core.log.commit_index == 0
+    acknowledge(core, "b", index=3)
+
+    assert core.log.commit_index == 3
+
+
+def test_settings_that_cannot_elect_are_refused() -> None:
+    """Heartbeats must come more often than election timeouts (paper 5.6)."""
+    with pytest.raises(ValueError, match="heartbeat"):
+        RaftConfig(heartbeat_ticks=10, election_ticks_min=10, election_ticks_max=20)

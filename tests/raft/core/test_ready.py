@@ -1,0 +1,344 @@
+"""The work that the core hands out, and when: nothing before it is durable, nothing without a limit.
+
+The rules of elections and replication are in ``tests/raft/core/test_paper_rules.py``.
+"""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from raft.core import leadership
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, EntryKind, HardState
+from raft.core.errors import BusyError
+from raft.core.log import RaftLog, entry_bytes
+from raft.core.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
+from raft.core.ready import EntriesOnDisk, RaftConfig, Role
+from tests.raft.support.raft_servers import (
+    CONFIG,
+    SimDisk,
+    acknowledge,
+    answer,
+    append,
+    appends,
+    elect,
+    flush,
+    lead,
+    log_of,
+    membership,
+    server,
+    time_out,
+)
+
+# ---- Durability (paper figure 2, thesis 10.2.1) ------------------------------------------------
+
+
+def test_candidate_asks_for_votes_together_with_its_own_on_disk() -> None:
+    """No message of a term leaves before the term is durable (paper figure 2)."""
+    core = server()
+    time_out(core)
+    core.step(VoteReply("b", "a", 1, True, True))
+
+    ready = core.ready()
+
+    assert ready is not None
+    assert ready.hard_state == HardState(1, "a")
+    assert [type(message) for message in ready.messages] == [VoteRequest, VoteRequest]
+
+
+def test_leader_counts_its_own_copy_only_when_it_is_on_disk() -> None:
+    """It may send an entry before it has written it. The others may even commit it first."""
+    core = lead()
+    index = core.propose([b"x"])
+    assert appends(core, "b")  # in parallel with the own write
+
+    acknowledge(core, "b")
+    assert core.log.commit_index == index - 1
+    acknowledge(core, "c")
+
+    assert core.log.commit_index == index
+    flush(core)
+    assert core.log.commit_index == index
+
+
+def test_leader_alone_commits_when_its_disk_has_the_entry() -> None:
+    """A cluster of one acknowledges nothing that a crash could take back."""
+    core = elect(server(voters="a"))
+    index = core.propose([b"x"])
+
+    ready = core.ready()
+    assert ready is not None
+    assert core.log.commit_index < index
+    core.advance(ready)
+
+    assert core.log.commit_index == index
+
+
+def test_follower_acknowledges_with_the_entries_on_disk() -> None:
+    """The reply leaves in the same Ready that writes what it claims (paper figure 2)."""
+    core = server()
+    core.step(append(1, *log_of(1, 1)))
+
+    ready = core.ready()
+
+    assert ready is not None
+    assert ready.entries == tuple(log_of(1, 1))
+    assert ready.hard_state == HardState(1, None)
+    assert [type(message) for message in ready.messages] == [AppendReply]
+
+
+def test_repeated_append_is_acknowledged_only_after_the_first_is_written() -> None:
+    """The second one writes nothing new, but its answer has to wait for the first write."""
+    core = server()
+    core.step(append(1, *log_of(1)))
+    writing = core.ready()
+    assert writing is not None
+
+    core.step(append(1, *log_of(1)))
+
+    assert core.ready() is None
+    core.advance(writing)
+    (reply,) = flush(core)
+    assert isinstance(reply, AppendReply)
+    assert reply.match_index == 1
+
+
+def test_write_that_ends_after_its_entries_were_replaced_commits_nothing() -> None:
+    """A slow disk's report about an old entry says nothing about the new one."""
+    core = server()
+    core.step(append(1, *log_of(1, 1)))
+    writing = core.ready()
+    assert writing is not None
+    core.step(append(2, Entry(2, 2, EntryKind.NOOP, b""), after=(1, 1), sender="c"))
+
+    core.advance(writing)
+
+    assert core.log.stable_index < 2
+    ready = core.ready()
+    assert ready is not None
+    assert ready.entries == (Entry(2, 2, EntryKind.NOOP, b""),)
+
+
+def test_committed_entry_that_replaces_one_on_disk_is_not_read_from_there() -> None:
+    """The others have committed it, but this server's disk still holds the old one.
+
+    Source: paper figure 3 (state machine safety).
+    """
+    log = RaftLog(3, [(1, 1)])  # three entries on disk, nothing in memory
+    core = RaftCore("a", CONFIG, log, HardState(1, None), [], random.Random(1))
+    new = Entry(3, 2, EntryKind.COMMAND, b"new")
+    core.step(append(2, new, after=(2, 1), commit=3))
+
+    assert core.log.commit_index == 3
+    assert core.entries_to_apply(1, 1 << 20) is None
+    assert core.log.stable_index == 2  # the driver reads up to here
+    assert core.entries_to_apply(3, 1 << 20) == (new,)
+
+
+# ---- Batches and windows (thesis 10.2) ---------------------------------------------------------
+
+
+@pytest.fixture
+def window(monkeypatch: pytest.MonkeyPatch) -> int:
+    """How many appends may be under way to one follower in these tests."""
+    monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
+    return leadership.INFLIGHT_MESSAGES_MAX
+
+
+def small_batches(bytes_max: int) -> RaftConfig:
+    return RaftConfig(3, 10, 20, append_bytes_max=bytes_max)
+
+
+def test_append_is_contiguous_and_bounded_in_bytes(window: int) -> None:
+    """One message takes everything that has gathered, up to the limit (thesis 10.2.2)."""
+    size_bytes = entry_bytes(log_of(1)[0])
+    core = lead(server(config=small_batches(size_bytes * 4)))
+    core.propose([b"%d" % i for i in range(8)])
+
+    batches = [[e.index for e in message.entries] for message in appends(core, "b")]
+
+    assert batches == [[2, 3, 4, 5], [6, 7, 8, 9]]
+
+
+def test_follower_is_sent_no_more_than_a_window_ahead_of_its_answers(window: int) -> None:
+    """A slow follower must not cost unlimited memory. Its answer opens the window again.
+
+    Source: thesis 10.2.1.
+    """
+    core = lead(server(config=small_batches(1)))
+    first = core.propose([b"x"] * 100)
+
+    assert len(appends(core, "b")) == window
+    assert not core.leadership.append_for("b")
+    acknowledge(core, "b", index=first + 2)
+
+    assert len(appends(core, "b")) == 3
+
+
+def test_new_commit_index_may_wait_for_entries() -> None:
+    """While writes flow, a message of its own would cost more than it tells.
+
+    Source: the commit index of an append, paper figure 2; docs/adr/0018.
+    """
+    core = lead()
+    newer = core.propose([b"y"])
+    acknowledge(core, "b")
+    flush(core)
+
+    assert core.log.commit_index == newer
+    assert not core.leadership.append_for("b", tells_commit=False)
+    core.propose([b"z"])
+    append = core.leadership.append_for("b", tells_commit=False)
+    assert isinstance(append, AppendEntries)
+    assert append.commit_index == newer
+
+
+def test_follower_whose_log_is_not_known_yet_is_probed_with_one_message(window: int) -> None:
+    """More messages would be useless until it answers. The next heartbeat probes again.
+
+    Source: thesis 10.2.1.
+    """
+    core = elect(server(config=small_batches(1)))
+    core.propose([b"x", b"y"])
+
+    assert len(appends(core, "b")) == 1
+    assert appends(core, "b") == []
+    for _ in range(CONFIG.heartbeat_ticks):
+        core.tick()
+    assert [m.entries for m in appends(core, "b")] == [()]
+
+    acknowledge(core, "b", index=1)
+    assert len(appends(core, "b")) == 2
+
+
+def test_lost_appends_are_sent_again_after_a_refused_heartbeat() -> None:
+    """The follower refuses the next heartbeat, because it lacks the entries before it.
+
+    Source: paper 5.3 (the leader retries).
+    """
+    core = lead()
+    follower = server("b", log=[core.log.entries(1, 99)[0]])  # type: ignore[index]
+    core.propose([b"x", b"y"])
+    appends(core, "b")  # lost
+    core.propose([b"z"])
+    appends(core, "b")  # lost
+    for _ in range(CONFIG.heartbeat_ticks):
+        core.tick()
+
+    for _ in range(2):
+        for message in appends(core, "b"):
+            core.step(answer(follower, message))
+
+    assert follower.log.last_index == core.log.last_index
+
+
+def test_new_connection_sends_again_what_was_in_flight_on_the_old_one() -> None:
+    """Messages on a broken connection are lost, so there is no point in waiting for answers.
+
+    Source: paper 5.3 (the leader retries).
+    """
+    core = lead()
+    core.propose([b"x"])
+    lost = appends(core, "b")
+
+    core.leadership.link_up("b")
+    core.leadership.link_up("z")  # a stranger's connection concerns no one
+
+    (again,) = appends(core, "b")
+    assert again.entries == lost[0].entries
+
+
+def test_entries_that_left_memory_are_read_from_disk_by_the_driver() -> None:
+    """The core says which ones. If they are no longer needed when they come, it drops them.
+
+    Source: thesis 10.2.1.
+    """
+    entries = log_of(1, 1, 1)
+    log = RaftLog(3, [(1, 1)], entries[2:])
+    memberships = [(0, membership("abc"))]
+    core = elect(RaftCore("a", CONFIG, log, HardState(1, None), memberships, random.Random(1)))
+    appends(core, "b")
+    core.step(AppendReply("b", "a", core.term, False, 0, 0, 3, 0, 0))
+
+    assert core.leadership.append_for("b") == EntriesOnDisk(1, 4)
+    assert core.leadership.append_with("b", []) is None
+    assert core.leadership.append_with("z", entries[:1]) is None
+    assert core.leadership.append_with("b", entries[1:2]) is None  # not what comes next
+    assert (
+        core.leadership.append_with("b", [Entry(1, 9, EntryKind.NOOP, b"")]) is None
+    )  # another log's
+    message = core.leadership.append_with("b", entries[:2])
+    assert message is not None
+    assert (message.prev_index, message.entries) == (0, tuple(entries[:2]))
+    assert core.leadership.append_with("b", entries[:2]) is None  # one probe at a time
+
+
+def test_proposals_wait_when_too_much_is_uncommitted() -> None:
+    """Without a majority, the leader's memory would grow for ever. A commit makes room."""
+    core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
+    core.propose([bytes(200)])
+    with pytest.raises(BusyError):
+        core.propose([b"x"])
+    flush(core)
+
+    acknowledge(core, "b")
+
+    assert core.propose([b"x"]) == core.log.last_index
+
+
+def test_proposals_of_an_earlier_leadership_are_nobody_s_burden() -> None:
+    """They may have been replaced, and then no commit would ever take them off the sum."""
+    core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
+    core.propose([bytes(200)])
+    flush(core)
+    core.step(append(core.term + 1))
+
+    elect(core)
+
+    assert core.propose([b"x"]) == core.log.last_index
+
+
+def test_follower_that_applies_nothing_does_not_keep_the_whole_log_in_memory() -> None:
+    """It may be slow, or its program too old for an entry. Its disk has them all."""
+    disk = SimDisk(membership("abc"))
+    core = disk.start("a", CONFIG, random.Random(1), window_bytes_max=1000)
+    for index in range(1, 101):
+        entry = Entry(index, 1, EntryKind.COMMAND, bytes(100))
+        core.step(append(1, entry, after=(index - 1, min(index - 1, 1)), commit=index))
+        flush(core)
+
+    assert core.log.stable_index == 100
+    assert core.log.entries(1, 1 << 30) is None
+    assert core.log.entries(100, 1 << 30)
+
+
+# ---- Long messages -----------------------------------------------------------------------------
+
+
+def test_part_of_a_message_is_a_sign_of_life_of_the_leader_alone() -> None:
+    """On a slow link a single message may take longer than an election timeout."""
+    core = server()
+    core.step(append(1))
+
+    for _ in range(3 * core.config.election_ticks_max):
+        core.tick()
+        assert core.hear_bytes("b")
+    assert core.leader_id == "b"
+    for _ in range(core.config.election_ticks_max):
+        core.tick()
+        assert not core.hear_bytes("c")
+
+    assert core.role is Role.PRE_CANDIDATE
+
+
+def test_part_of_a_message_is_a_sign_of_life_of_a_follower() -> None:
+    """Its answers stand behind a long proposal. A leader that needs it for a majority must not step down."""
+    core = lead()
+
+    for _ in range(3 * core.config.election_ticks_max):
+        core.tick()
+        assert not core.hear_bytes("b"), "it is no leader, which has to hear that this server lives"
+
+    assert core.role is Role.LEADER

@@ -1,0 +1,402 @@
+"""Stories about Raft that read as prose, each with the trace that it must give.
+
+A scenario in ``scenarios/*.txt`` has comments (``#``) and sentences. Under each sentence, indented,
+stands what happens then. The patterns of the sentences are in ``Stage`` below. Servers work at
+once, and so do their disks, unless a sentence stalls them. Messages wait until a sentence delivers
+or loses them.
+
+After an intended change, ``REGENERATE=1 pytest tests/raft/core/test_scenarios.py`` writes the traces
+anew. Read the difference before you commit it.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raft.core import leadership
+from raft.core.consensus import RaftCore
+from raft.core.entries import Entry, HardState
+from raft.core.errors import NoLeaderError, NotLeaderError
+from raft.core.membership import Membership, Snapshot
+from raft.core.messages import AppendEntries, Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
+from raft.core.ready import RaftConfig, Ready, Role, SnapshotDue
+from tests.raft.support.raft_servers import (
+    CONFIG,
+    Readers,
+    SimDisk,
+    SimState,
+    describe,
+    describe_entry,
+    log_of,
+    member,
+    membership,
+    put_member,
+    remove_member,
+)
+
+SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
+INDENT = "    "
+
+
+class Server:
+    """A core, its disk, and what the trace already says about it."""
+
+    def __init__(self, name: str, disk: SimDisk, config: RaftConfig) -> None:
+        self.name = name
+        self.disk = disk
+        self.config = config
+        self.stalled = False
+        self.start()
+
+    def start(self) -> None:
+        """A server as its disk left it."""
+        rng = random.Random(self.name)
+        self.core: RaftCore | None = self.disk.start(self.name, self.config, rng)
+        self.writing: Ready | None = None
+        self.told_role = (Role.FOLLOWER, self.core.term)
+        self.told_removed = False
+        self.applied = list(self.disk.state.entries)
+
+
+class Stage:
+    """The servers of one scenario, the messages between them, and the trace."""
+
+    def __init__(self) -> None:
+        self.servers: dict[str, Server] = {}
+        self.waiting: list[Message] = []
+        self.cuts: set[frozenset[str]] = set()
+        self.trace: list[str] = []
+        self._reads: dict[RaftCore, Readers] = {}
+        self.sent_states: list[SimState] = []
+        self.silent = False  # events are printed, messages are not
+        self.sentences: list[tuple[str, Callable[..., None]]] = [
+            (r"servers ([\w ]+)(, one entry a message)?(, long timeouts)?", self.found),
+            (r"(\w) in term (\d+) holds entries of terms ([\d ]+)", self.hold_entries),
+            (r"(\w) is elected", self.elect),
+            (r"(\w) times out", self.time_out),
+            (r"(\w) asks all voters", self.time_out),
+            (r"(\w) sends heartbeats", self.send_heartbeats),
+            (r"(\d+) ticks pass", self.pass_ticks),
+            (r"deliver all", self.deliver_all),
+            (r"deliver (\w) to (\w)", self.deliver_link),
+            (r"lose (\w) to (\w)", self.lose_link),
+            (r"repeat (\w) to (\w)", self.repeat_link),
+            (r"cut (\w) from ([\w ]+)", self.cut),
+            (r"heal", self.heal),
+            (r"client writes (\w+) at (\w)", self.write),
+            (r"client reads (\w+) at (\w)", self.read),
+            (r"(\w) joins at (\w)", self.join),
+            (r"(\w) is removed at (\w)", self.remove),
+            (r"(\w) crashes", self.crash),
+            (r"(\w) restarts", self.restart),
+            (r"(\w) saves its state", self.save),
+            (r"(\w) drops its log before (\d+)", self.drop),
+            (r"(\w)'s disk stalls", self.stall),
+            (r"(\w)'s disk works", self.resume),
+            (r"(\w) hears that (\w) died", self.hear_of_death),
+            (r"show", self.show),
+        ]
+
+    def play(self, sentence: str) -> list[str]:
+        """Do what the sentence says, and return what happened."""
+        self.trace = []
+        for pattern, action in self.sentences:
+            if match := re.fullmatch(pattern, sentence):
+                action(*match.groups())
+                return self.trace
+        raise ValueError(f"no sentence of the scenario language: {sentence!r}")
+
+    # ---- What servers do by themselves ----
+
+    def _core(self, name: str) -> RaftCore:
+        core = self.servers[name].core
+        assert core is not None, f"{name} is down"
+        return core
+
+    def _work(self, server: Server) -> None:
+        """Let the server write and send, and add what is new to the trace."""
+        core = server.core
+        assert core is not None
+        while not server.stalled and (ready := server.writing or core.ready()) is not None:
+            server.disk.write(ready.hard_state, ready.entries, ready.log_base)
+            self.waiting += ready.messages
+            server.writing = None
+            core.advance(ready)
+        if server.stalled and server.writing is None:
+            server.writing = core.ready()
+        for peer in core.leadership.progress:
+            while (append := core.leadership.append_for(peer)) is not None:
+                if isinstance(append, SnapshotDue):
+                    self._start_sending(server, core, peer)
+                else:
+                    assert isinstance(append, AppendEntries), append
+                    self.waiting.append(append)
+        self._tell_news(server, core)
+        core.check_invariants()
+
+    def _tell_news(self, server: Server, core: RaftCore) -> None:
+        if server.told_role != (core.role, core.term):
+            server.told_role = (core.role, core.term)
+            self.trace.append(f"{server.name} is {core.role} of term {core.term}")
+        if core.log.commit_index > len(server.applied):
+            entries: list[Entry] = list(
+                core.entries_to_apply(len(server.applied) + 1, 1 << 20) or ()
+            )
+            server.applied += entries
+            self.trace.append(f"{server.name} commits {' '.join(map(describe_entry, entries))}")
+        if core.is_removed and not server.told_removed:
+            server.told_removed = True
+            self.trace.append(f"{server.name} knows that it was removed")
+        self.trace += [f"{server.name} says: {notice}" for notice in core.take_notices()]
+        for index, tokens in self._readers(core).take():
+            self.trace += [f"{server.name} may read {token} at {index}" for token in tokens]
+
+    def _readers(self, core: RaftCore) -> Readers:
+        return self._reads.setdefault(core, Readers(core))
+
+    def _deliver(self, message: Message) -> None:
+        server = self.servers.get(message.to)
+        is_down = server is None or server.core is None
+        lost = is_down or frozenset((message.sender, message.to)) in self.cuts
+        if not self.silent:
+            self.trace.append(f"{'lost: ' if lost else ''}{describe(message)}")
+        if not lost and server is not None and server.core is not None:
+            server.core.step(message)
+            if isinstance(message, SnapshotChunk):
+                self._install(server, server.core, message)
+            elif isinstance(message, SnapshotReply):
+                index = self.sent_states[message.snapshot_id - 1].snapshot.index
+                server.core.leadership.snapshot_ended(message.sender, index)
+            self._work(server)
+
+    def _start_sending(self, server: Server, core: RaftCore, peer: str) -> None:
+        """Send the whole state as one chunk."""
+        core.leadership.snapshot_started(peer)
+        self.sent_states.append(server.disk.state)
+        number = len(self.sent_states)
+        self.waiting.append(SnapshotChunk(server.name, peer, core.term, number, 0, b"", True))
+
+    def _install(self, server: Server, core: RaftCore, chunk: SnapshotChunk) -> None:
+        state = self.sent_states[chunk.snapshot_id - 1]
+        server.disk.save(state)
+        core.restore(state.snapshot)
+        server.applied = list(state.entries)
+        self.trace.append(f"{server.name} restores the state at {state.snapshot.index}")
+        core.answer_chunk(chunk, 0, SnapshotOutcome.INSTALLED)
+
+    def _take(self, sender: str, to: str) -> list[Message]:
+        taken = [m for m in self.waiting if (m.sender, m.to) == (sender, to)]
+        self.waiting = [m for m in self.waiting if (m.sender, m.to) != (sender, to)]
+        return taken
+
+    # ---- Sentences: servers ----
+
+    def found(self, names: str, small: str | None, slow: str | None) -> None:
+        """Found a cluster of these voters; nothing is written yet."""
+        config = replace(CONFIG, append_bytes_max=1) if small else CONFIG
+        if slow:  # so that servers that have just started have the time to ask all voters
+            config = replace(config, election_ticks_min=100, election_ticks_max=200)
+        for name in names.split():
+            self.servers[name] = Server(name, SimDisk(membership(names.split())), config)
+
+    def hold_entries(self, name: str, term: str, terms: str) -> None:
+        """Start the server again with this log."""
+        server = self.servers[name]
+        server.disk.write(HardState(int(term), None), log_of(*map(int, terms.split())))
+        server.start()
+
+    def elect(self, name: str) -> None:
+        """This server times out first, and all messages arrive."""
+        self.silent = True
+        self.time_out(name)
+        self.deliver_all()
+        self.silent = False
+        self.trace = [line for line in self.trace if "LEADER" in line or "commits" in line]
+
+    def time_out(self, name: str) -> None:
+        """Time passes only for this server, until it campaigns."""
+        core, server = self._core(name), self.servers[name]
+        core.tick()
+        while core.role is Role.FOLLOWER or not core.has_ready:
+            core.tick()
+        self._work(server)
+
+    def send_heartbeats(self, name: str) -> None:
+        """Time passes only for this leader, until a round begins."""
+        core = self._core(name)
+        begun = core.leadership.round
+        while core.leadership.round == begun and core.role is Role.LEADER:
+            core.tick()
+        self._work(self.servers[name])
+
+    def pass_ticks(self, ticks: str) -> None:
+        """Time passes for all servers, and messages take less than a tick."""
+        self.silent = True
+        for _ in range(int(ticks)):
+            for server in self.servers.values():
+                if server.core is not None:
+                    server.core.tick()
+                    self._work(server)
+            self.deliver_all()
+        self.silent = False
+
+    def crash(self, name: str) -> None:
+        """Everything is lost that it has not synced, or has sent and nobody received."""
+        self.servers[name].core = None
+        self.waiting = [m for m in self.waiting if m.sender != name]
+
+    def restart(self, name: str) -> None:
+        """The server starts again from its disk."""
+        server = self.servers[name]
+        server.start()
+        for other in self.servers.values():
+            if other.core is not None:
+                other.core.leadership.link_up(name)
+                self._work(other)
+
+    def stall(self, name: str) -> None:
+        """The disk syncs nothing for a while."""
+        self.servers[name].stalled = True
+
+    def resume(self, name: str) -> None:
+        """The disk goes on."""
+        server = self.servers[name]
+        server.stalled = False
+        self._work(server)
+
+    def save(self, name: str) -> None:
+        """The server saves its state."""
+        server, core = self.servers[name], self._core(name)
+        index = len(server.applied)
+        membership_index, members = core.membership_at(index)
+        snapshot = Snapshot(index, core.log.term_at(index), members, membership_index)
+        server.disk.save(SimState(snapshot, tuple(server.applied)))
+
+    def drop(self, name: str, first: str) -> None:
+        """The server drops the beginning of its log."""
+        self.servers[name].disk.drop_before(int(first))
+        self._core(name).compacted_to(int(first))
+        self._work(self.servers[name])
+
+    def hear_of_death(self, name: str, dead: str) -> None:
+        """The server learns that the other's process is gone."""
+        self._core(name).leader_died(dead)
+        self._work(self.servers[name])
+
+    def join(self, name: str, leader: str) -> None:
+        """The leader adds a new server as a learner."""
+        self.servers[name] = Server(name, SimDisk(Membership()), CONFIG)
+        put_member(self._core(leader), member(name, voter=False))
+        self._work(self.servers[leader])
+
+    def remove(self, name: str, leader: str) -> None:
+        """The leader removes a member."""
+        remove_member(self._core(leader), name)
+        self._work(self.servers[leader])
+
+    # ---- Sentences: messages ----
+
+    def deliver_all(self) -> None:
+        """Deliver messages in the order in which they were sent, until none waits."""
+        while self.waiting:
+            self._deliver(self.waiting.pop(0))
+
+    def deliver_link(self, sender: str, to: str) -> None:
+        """Deliver the messages that wait on this link now, and nothing that follows from them."""
+        for message in self._take(sender, to):
+            self._deliver(message)
+
+    def lose_link(self, sender: str, to: str) -> None:
+        """Lose the messages that wait on this link."""
+        self.trace += [f"lost: {describe(message)}" for message in self._take(sender, to)]
+
+    def repeat_link(self, sender: str, to: str) -> None:
+        """The messages that wait on this link arrive twice, the second time after all others."""
+        taken = self._take(sender, to)
+        self.waiting += taken + taken
+
+    def cut(self, name: str, others: str) -> None:
+        """No message gets through between them."""
+        self.cuts |= {frozenset((name, other)) for other in others.split()}
+
+    def heal(self) -> None:
+        """All links work."""
+        self.cuts.clear()
+
+    # ---- Sentences: clients ----
+
+    def write(self, command: str, name: str) -> None:
+        """A client proposes a command."""
+        try:
+            self._core(name).propose([command.encode()])
+        except (NoLeaderError, NotLeaderError):
+            self.trace.append(f"{name} does not lead")
+        self._work(self.servers[name])
+
+    def read(self, token: str, name: str) -> None:
+        """A client asks for a linearizable read."""
+        try:
+            self._readers(self._core(name)).add(token)
+        except (NoLeaderError, NotLeaderError):
+            self.trace.append(f"{name} does not lead")
+        self._work(self.servers[name])
+
+    def show(self) -> None:
+        """Add every server to the trace: its role, its log as index.term, its commit index."""
+        for name, server in self.servers.items():
+            core = server.core
+            if core is None:
+                self.trace.append(f"{name}: down")
+                continue
+            first, last = core.log.first_index, core.log.last_index
+            log = " ".join(f"{i}.{core.log.term_at(i)}" for i in range(first, last + 1))
+            follows = (
+                f", follows {core.leader_id or 'no one'}" if core.role is Role.FOLLOWER else ""
+            )
+            self.trace.append(
+                f"{name}: {core.role} of term {core.term}{follows}, "
+                f"log {log or 'empty'}, commit {core.log.commit_index}"
+            )
+
+
+def perform(text: str) -> str:
+    """The scenario, with the trace that it gives now."""
+    stage = Stage()
+    lines: list[str] = []
+    for line in text.splitlines():
+        if line.startswith(INDENT):
+            continue
+        lines.append(line)
+        if line and not line.startswith("#"):
+            lines += [INDENT + happened for happened in stage.play(line)]
+    return "\n".join(lines) + "\n"
+
+
+@pytest.fixture(autouse=True)
+def window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Several appends may be under way to one follower in these stories."""
+    monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
+
+
+@pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
+def test_scenario_gives_its_trace(path: Path) -> None:
+    """Under each sentence stands exactly what happens, in order."""
+    expected = path.read_text()
+    happened = perform(expected)
+    if os.environ.get("REGENERATE"):
+        path.write_text(happened)
+
+    assert happened == expected
+
+
+def test_scenario_language_refuses_a_sentence_it_does_not_know() -> None:
+    """A typing error must not pass as a step."""
+    with pytest.raises(ValueError, match="no sentence"):
+        perform("servers a b c\na tmes out\n")

@@ -1,0 +1,269 @@
+"""Writes and reads through any node, whoever leads: the parts of ``raft/`` together.
+
+``tests/simulation`` tries what can happen to messages, ``tests/kvstore/cluster/test_any_node.py`` real servers.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from raft.core.errors import (
+    AskAgainError,
+    NoLeaderError,
+    NoSpaceError,
+    OutcomeUnknownError,
+    OutdatedError,
+)
+from raft.requests.pending import Pending
+from raft.storage.disk_health import DISK_FLOOR_BYTES
+from tests.raft.support.keys import command
+from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
+from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
+
+LEASES = replace(QUICK, lease_reads=True)
+
+
+def increment(server: Server) -> object:
+    """Through this node, whoever leads, as soon as somebody does.
+
+    On a busy machine an election may take longer than a caller waits.
+    """
+    while True:
+        with suppress(AskAgainError, NoLeaderError):
+            (reply,) = server.node.propose([command("INCR", "n")], may_follow=True).results
+            return reply
+
+
+def test_write_at_a_follower_is_answered_from_its_own_state(make_trio: Callable[..., Trio]) -> None:
+    trio = make_trio(ENDLESS)
+    follower = trio.others(trio.leader())[0]
+
+    assert increment(follower) == 1
+    assert follower.holds("n") == b"1"
+
+
+@pytest.mark.slow
+def test_write_at_a_follower_when_it_is_large_then_has_more_time(
+    make_trio: Callable[..., Trio],
+) -> None:
+    trio = make_trio(ENDLESS)
+    follower = trio.others(trio.leader())[0]
+    callers = follower.node.driver.callers
+    callers._config = replace(callers._config, election_timeout_max_s=0.0)
+
+    follower.node.propose([command("SET", "k", "v" * 8_000_000)], may_follow=True)
+
+    assert follower.holds("k") == b"v" * 8_000_000
+
+
+@pytest.mark.slow
+def test_write_when_its_leader_is_cut_off_then_the_next_one_does_it_once(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """At the old leader and at a follower: both have clients that wait."""
+    trio = make_trio(QUICK)
+    old = trio.leader()
+    follower = trio.others(old)[0]
+    increment(old)
+    trio.isolate(old)
+
+    waiting = [in_thread(partial(increment, server)) for server in (old, follower)]
+    trio.leader(among=trio.others(old))
+    trio.heal()
+
+    assert {future.result(PATIENCE_S) for future in waiting} == {2, 3}
+    assert trio.leader().get("n") == b"3"
+
+
+@pytest.mark.slow
+def test_read_when_the_leader_changes_then_it_begins_anew(make_trio: Callable[..., Trio]) -> None:
+    trio = make_trio(QUICK)
+    old = trio.leader()
+    follower = trio.others(old)[0]
+    increment(old)
+    trio.isolate(old)
+
+    def read() -> None:
+        while True:
+            with suppress(NoLeaderError):
+                follower.node.read_barrier(may_follow=True)
+                return
+
+    in_thread(read).result(PATIENCE_S)
+    assert follower.holds("n") == b"1"
+
+
+@pytest.mark.slow
+def test_reads_when_the_leader_hands_over_and_one_needs_a_stamp_then_each_ends_once(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """That one can't have its stamp yet, and is tried again. The others are on their way meanwhile."""
+    trio = make_trio(ENDLESS)
+    leader, target, _ = trio.servers
+    callers, core = leader.driver.callers, leader.driver.core
+    trio.isolate(target)  # so it does not take over, and the transfer goes on
+    ended: list[Pending] = []
+
+    def read(*, needs_stamp: bool = False) -> Pending:
+        reader = Pending(
+            *(core.term, math.inf, ended.append), may_follow=True, needs_stamp=needs_stamp
+        )
+        callers.read_anywhere(reader)
+        return reader
+
+    with leader.driver.changing:
+        core.transfer_to(target.member.member_id)
+        in_round, waiting = read(), read()
+        stamped = read(needs_stamp=True)
+        callers.tick(1, 0.0)
+    eventually(lambda: leader.fatal or {in_round, waiting} <= {*ended}, "both have ended")
+    with leader.driver.changing:
+        core.leadership.heir = None
+    eventually(lambda: leader.fatal or stamped in ended, "the third one too")
+
+    assert leader.fatal == []
+    assert len(ended) == 3
+
+
+def test_read_that_was_asked_for_before_this_leader_was_elected_is_answered(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """Its thread may have had to wait for the lock, and the election needed that too."""
+    leader = make_trio(ENDLESS).leader()
+    callers, core = leader.driver.callers, leader.driver.core
+    ended: list[Pending] = []
+
+    with leader.driver.changing:
+        callers.read(Pending(core.term - 1, math.inf, ended.append))
+
+    eventually(lambda: leader.fatal or ended, "it has ended")
+    assert leader.fatal == []
+    assert ended[0].term == core.term
+
+
+@pytest.mark.slow
+def test_write_when_there_is_no_majority_then_its_outcome_is_unknown(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """After a time in which an election would have ended."""
+    trio = make_trio(QUICK)
+    leader = trio.leader()
+    for other in trio.others(leader):
+        other.stop()
+
+    with pytest.raises(OutcomeUnknownError):
+        increment(leader)
+
+
+@pytest.mark.slow
+def test_write_at_a_follower_when_the_leaders_disks_are_full_then_it_is_refused(
+    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its client gets a definite error, and the reason is known there before it asks."""
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    follower = trio.others(leader)[0]
+    for server in trio.servers:
+        monkeypatch.setattr(server.disk, "bytes_free", lambda: DISK_FLOOR_BYTES - 1)
+    eventually(lambda: follower.driver.callers.room_trouble, "the leader has told it")
+
+    with pytest.raises(NoSpaceError):
+        increment(follower)
+
+
+def test_write_when_the_leader_is_full_then_it_waits_until_there_is_room(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """Its caller is not asked again and again meanwhile."""
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    calls = Counter[str]()
+    trio.isolate(leader)
+    leadership = leader.driver.core.leadership
+    leadership.config = replace(leadership.config, uncommitted_bytes_max=1)
+    under_way = in_thread(partial(increment, leader))
+    eventually(lambda: leader.driver.core.leadership.is_full, "the first one waits for a majority")
+
+    def count(done: Pending) -> None:
+        calls[type(done.error).__name__] += 1
+
+    leader.node.propose_later([command("SET", "k", "v")], count, may_follow=True)
+    callers = leader.driver.callers
+    for _ in range(2):
+        with leader.driver.changing:
+            callers.move_writes()
+            assert callers.writes.has_waiting
+    trio.heal()
+    leader.driver.core.leadership.link_up(trio.others(leader)[0].member.member_id)
+
+    eventually(lambda: calls, "there is room")
+    assert calls == {"AskAgainError": 1}
+    assert under_way.result(PATIENCE_S) == 1
+
+
+@pytest.mark.slow
+def test_write_when_its_caller_knew_less_than_wanted_then_nobody_takes_it(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """Neither the leader nor a follower that has yet to learn why."""
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    follower = trio.others(leader)[0]
+    index = leader.set("k", "v")
+    trio.await_applied(index)
+    leader.node.outdate(index)
+
+    for server in (leader, follower):
+        server.node.propose([command("SET", "k", "w")], may_follow=True, basis=index)
+    late = in_thread(
+        lambda: follower.node.propose([command("SET", "k", "x")], may_follow=True, basis=index - 1)
+    )
+    follower.node.outdate(index)
+    with pytest.raises(OutdatedError):
+        late.result(PATIENCE_S)
+    with pytest.raises(OutdatedError):
+        leader.node.propose([command("SET", "k", "x")], may_follow=True, basis=index - 1)
+
+    assert leader.get("k") == b"w"
+
+
+@pytest.mark.slow
+def test_leases_when_the_leader_changes_then_writes_are_answered_after_the_old_one(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """The old leader may answer reads until its lease has run out, and must not miss an answered write."""
+    trio = make_trio(LEASES)
+    old = trio.leader()
+    follower = trio.others(old)[0]
+    trio.isolate(old)
+
+    assert increment(follower) == 1
+
+    assert not old.node.is_leader or not old.driver.lease.is_valid()
+
+
+@pytest.mark.slow
+def test_callers_when_there_has_been_no_leader_for_long_then_the_next_ones_wait_less(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """Those that come together with the outage wait for an election, and no one for two."""
+    trio = make_trio(ENDLESS)
+    callers = trio.leader().driver.callers
+    timeout_s = 2 * ENDLESS.election_timeout_max_s
+
+    def patience_s() -> float:
+        return callers.deadline_s() - time.monotonic()
+
+    assert patience_s() == pytest.approx(timeout_s, abs=PATIENCE_S)
+    callers._leaderless_since_s = time.monotonic() - 0.4 * timeout_s
+    assert patience_s() == pytest.approx(0.6 * timeout_s, abs=PATIENCE_S)
+    callers._leaderless_since_s = time.monotonic() - 9 * timeout_s
+    assert patience_s() == pytest.approx(0.1 * timeout_s, abs=PATIENCE_S)

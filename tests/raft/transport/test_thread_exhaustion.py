@@ -1,0 +1,143 @@
+"""A node and a system that has no threads left for its peers.
+
+Rule: a test makes ``Thread.start`` fail as the system would, and only for threads of one name.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import struct
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from raft.transport import listener as listening
+from tests.raft.support.trio import QUICK, Trio
+from tests.raft.transport.test_links import (
+    HELLO_A,
+    A,
+    Peers,
+    Recorder,
+    dial,
+    is_closed_by_peer,
+    vote,
+)
+
+
+@pytest.fixture
+def net() -> Iterator[Peers]:
+    with ExitStack() as stack:
+        yield Peers(stack)
+
+
+@pytest.fixture
+def no_thread(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The beginnings of the names of threads that can't be started."""
+    names: list[str] = []
+    start = threading.Thread.start
+
+    def start_unless_named(thread: threading.Thread) -> None:
+        if thread.name.startswith(tuple(names)):
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_unless_named)
+    return names
+
+
+# ---- Threads -----------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_connection_when_no_thread_is_left_for_it_then_it_alone_is_closed(
+    net: Peers, no_thread: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Anybody can dial this port: that must not end a node whose clients took all threads."""
+    caplog.set_level(logging.WARNING)
+    heard = Recorder()
+    listener = net.listener(heard)
+    no_thread.append("greet-peer")
+    with dial(listener) as refused:
+        assert is_closed_by_peer(refused)
+    no_thread.clear()
+
+    with dial(listener, HELLO_A):
+        heard.wait_for_event("connected", A, A)
+
+    assert heard.events[0] == ("connected", A, A)
+    assert "cannot accept a peer: can't start new thread" in caplog.text
+
+
+@pytest.mark.slow
+def test_listener_when_no_thread_is_left_then_it_rests_before_the_next_connection(
+    net: Peers, no_thread: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Who dials again and again would otherwise keep it, and the log, as busy as can be."""
+    monkeypatch.setattr(listening, "ACCEPT_PAUSE_S", 0.2)
+    listener = net.listener(Recorder())
+    no_thread.append("greet-peer")
+    began_s = time.monotonic()
+
+    for _ in range(3):
+        with dial(listener) as refused:
+            assert is_closed_by_peer(refused)
+
+    assert time.monotonic() - began_s >= 2 * 0.2
+
+
+@pytest.mark.slow
+def test_links_when_there_were_no_threads_for_them_then_they_begin_later(
+    tmp_path: Path, no_thread: list[str]
+) -> None:
+    """Otherwise a follower would hear nothing from its leader until one of the two restarts."""
+    trio = Trio(tmp_path, QUICK)
+    no_thread.append("raft-peer")
+    trio.start()
+    no_thread.clear()
+    try:
+        trio.await_applied(trio.leader().set("k", "v"))
+    finally:
+        trio.stop()
+
+
+def test_link_when_it_ends_without_having_had_a_thread_then_nothing_of_it_stays(
+    net: Peers, no_thread: list[str]
+) -> None:
+    """A member that was removed meanwhile must not leave files open, nor be dialled."""
+    heard = Recorder()
+    port = net.listener(heard).address[1]
+    count = len(os.listdir("/dev/fd"))
+    no_thread.append("raft-peer")
+    link = net.link(port, heard)
+    no_thread.clear()
+
+    link.end()
+    link.post(vote(1))
+    link.start()
+
+    assert len(os.listdir("/dev/fd")) == count
+    assert heard.events == []
+
+
+# ---- The log -----------------------------------------------------------------------------------
+
+
+def test_garbage_when_it_differs_in_numbers_alone_then_it_is_logged_once(
+    net: Peers, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Otherwise a stranger who sends a length on each connection fills the disk that the log is on."""
+    caplog.set_level(logging.WARNING)
+    listener = net.listener(Recorder())
+
+    for number in range(5):
+        with dial(listener) as stranger:
+            stranger.sendall(struct.pack(">I", 2000 + number))
+            assert is_closed_by_peer(stranger)
+
+    (said,) = [r.getMessage() for r in caplog.records if "no peer from" in r.getMessage()]
+    assert "a frame claims 2000 bytes" in said

@@ -1,0 +1,478 @@
+"""The roads on which a request reaches the data: a class for each, and the table ``ROADS``.
+
+A class says how a write, a read and any other request is sent that way. Each rule of the modules beside
+this one is tried on each road of the table. Where a rule means nothing, ``MEANINGLESS`` says why.
+"""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import select
+import socket
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from itertools import chain
+from typing import Any, ClassVar, Final
+
+from kvstore.client import KVStoreClient
+from kvstore.client.login import Login
+from kvstore.errors import KVError
+from kvstore.protocol.replies import Reply
+from kvstore.protocol.resp import encode_request
+from tests.request_paths.nodes import PASSWORD, Nodes
+from tests.support.cluster import ANSWER_S, LineConnection, eventually
+
+Words = Sequence[str]
+
+LIBRARY: Final = """#!lua name=roads
+redis.register_function('by_road', function(keys, args) return redis.call(unpack(args)) end)"""
+SCRIPT: Final = "return redis.call(unpack(ARGV))"
+
+
+class ClosedError(KVError):
+    """The node has closed the connection instead of an answer."""
+
+
+class Alone:
+    """One request after the other. The other roads differ from this one.
+
+    ``do`` has three steps, so that a test can do something between them: ``begin`` does all that comes
+    before the last moment, ``go`` sends what is left, and ``reply`` awaits the answer.
+    """
+
+    writes: ClassVar = "SET"
+    reads: ClassVar = "GET"
+    event: ClassVar = "set"  # that a write causes
+    refuses: ClassVar = ""  # commands with this flag
+    may_write: ClassVar = False  # whatever the request is: then CLIENT PAUSE WRITE holds it up
+
+    def __init__(self, nodes: Nodes, node_id: str, user: str = "", database: int = 0) -> None:
+        self.nodes, self.node_id, self.database = nodes, node_id, database
+        self._closing = ExitStack()
+        self._begun: list[Words] = []
+        self.connect(user)
+
+    def connect(self, user: str) -> None:
+        self.connection = self._closing.enter_context(self.nodes.cluster.resp(self.node_id))
+        self._replies = self.connection.replies()
+        self.log_in(user)
+
+    def log_in(self, user: str) -> None:
+        if user:
+            assert self.ask("AUTH", user, PASSWORD) == "OK"
+        if self.database:
+            assert self.ask("SELECT", str(self.database)) == "OK"
+
+    def close(self) -> None:
+        self._closing.close()
+
+    # ---- Any request ----
+
+    def do(self, *words: str, meanwhile: Callable[[], object] = lambda: None) -> Reply:
+        """The answer to a request, or an error. ``meanwhile`` is called at the last moment before it is done."""
+        self.begin(*words)
+        meanwhile()
+        self.go()
+        return self.reply()
+
+    def do_all(self, requests: Sequence[Words]) -> list[Reply]:
+        """The answers to many requests, which are sent together if that is possible."""
+        sent = [self.requests(words) for words in requests]
+        self.send(*chain.from_iterable(sent))
+        return [self.own([self.next_reply() for _ in each]) for each in sent]
+
+    def begin(self, *words: str) -> None:
+        self._begun = self.requests(words)
+
+    def go(self) -> None:
+        self.send(*self._begun)
+
+    def reply(self) -> Reply:
+        return self.own([self.next_reply() for _ in self._begun])
+
+    @property
+    def is_answered(self) -> bool:
+        return bool(select.select([self.connection.sock], [], [], 0)[0])
+
+    def requests(self, words: Words) -> list[Words]:
+        """What is sent for a request."""
+        return [words]
+
+    def own(self, replies: list[Reply]) -> Reply:
+        """The reply to it, among all."""
+        return replies[0]
+
+    def counted(self, words: Words) -> Counter[str]:
+        """The commands that are done, by name."""
+        return Counter(request[0] for request in self.requests(words))
+
+    def logged(self, words: Words) -> str:
+        """How the slow log begins to tell it."""
+        return " ".join(words)
+
+    # ---- A write and a read of a key ----
+
+    def writing(self, key: str) -> Words:
+        return "SET", key, "new"
+
+    def reading(self, key: str) -> Words:
+        return "GET", key
+
+    def feed(self, key: str) -> None:
+        """Give a write of this key what it takes, if it takes anything."""
+
+    def fill(self, key: str, value: str = "old") -> None:
+        """Let a read of this key find something."""
+        self.nodes.ask("SET", key, value, database=self.database)
+
+    def write(self, key: str) -> Reply:
+        return self.do(*self.writing(key), meanwhile=lambda: self.feed(key))
+
+    def read(self, key: str) -> Reply:
+        return self.do(*self.reading(key), meanwhile=lambda: self.fill(key))
+
+    # ---- The connection ----
+
+    def send(self, *requests: Words) -> None:
+        with suppress(ConnectionError):  # the node may have refused the first part already
+            data = [encode_request([word.encode() for word in words]) for words in requests]
+            self.connection.sock.sendall(b"".join(data))
+
+    def next_reply(self) -> Reply:
+        try:
+            return next(self._replies, ClosedError())
+        except ConnectionError:
+            return ClosedError()
+
+    def ask(self, *words: str) -> Reply:
+        """The reply to a request that takes no road, such as CLIENT."""
+        self.send(words)
+        return self.next_reply()
+
+
+class Pipelined(Alone):
+    """Together with others of its kind, which go the same way."""
+
+    def requests(self, words: Words) -> list[Words]:
+        other = ("SET", "own:other", "1") if words[0] == "SET" else ("GET", "own:other")
+        return [other, other, words, other, other]
+
+    def own(self, replies: list[Reply]) -> Reply:
+        return replies[2]
+
+
+class Mixed(Alone):
+    """Between writes and reads."""
+
+    may_write = True
+
+    def requests(self, words: Words) -> list[Words]:
+        others = ("SET", "own:other", "1"), ("GET", "own:other")
+        return [*others, words, *others]
+
+    def own(self, replies: list[Reply]) -> Reply:
+        return replies[2]
+
+
+class Transaction(Alone):
+    """MULTI, the request and EXEC, sent together."""
+
+    def requests(self, words: Words) -> list[Words]:
+        return [("MULTI",), words, ("EXEC",)]
+
+    def own(self, replies: list[Reply]) -> Reply:
+        _, queued, done = replies
+        if isinstance(queued, KVError):
+            return queued
+        return done[0] if isinstance(done, list) else done
+
+
+class Queued(Transaction):
+    """The same, one by one."""
+
+    def begin(self, *words: str) -> None:
+        *queued, self._exec = self.requests(words)
+        self._begun_replies = [self.ask(*request) for request in queued]
+
+    def go(self) -> None:
+        self.send(self._exec)
+
+    def reply(self) -> Reply:
+        return self.own([*self._begun_replies, self.next_reply()])
+
+
+class Script(Alone):
+    """``redis.call`` in a script."""
+
+    start: ClassVar = ("EVAL", SCRIPT)
+    refuses = "noscript"
+    may_write = True  # as in Redis, unless the script says ``no-writes``
+
+    def requests(self, words: Words) -> list[Words]:
+        keys = words[1:2]
+        return [(*self.start, str(len(keys)), *keys, *words)]
+
+    def counted(self, words: Words) -> Counter[str]:
+        return super().counted(words) + Counter(words[:1])
+
+    def logged(self, words: Words) -> str:
+        return self.start[0]
+
+
+class Function(Script):
+    """The same in a function of a library."""
+
+    start = ("FCALL", "by_road")
+
+
+class AmongScripts(Alone):
+    """Between scripts, in a pipeline."""
+
+    may_write = True
+
+    def requests(self, words: Words) -> list[Words]:
+        other = "EVAL", "return 1", "0"
+        return [other, other, words, other]
+
+    def own(self, replies: list[Reply]) -> Reply:
+        return replies[2]
+
+
+class ScriptsTogether(Script):
+    """A script between others and reads, in a pipeline."""
+
+    def requests(self, words: Words) -> list[Words]:
+        others = ("EVAL", "return 1", "0"), ("GET", "own:other")
+        return [*others, *super().requests(words), *others]
+
+    def own(self, replies: list[Reply]) -> Reply:
+        return replies[2]
+
+
+class TransactionsTogether(Transaction):
+    """A transaction between others, in a pipeline."""
+
+    def requests(self, words: Words) -> list[Words]:
+        other = [("MULTI",), ("SET", "own:other", "1"), ("EXEC",)]
+        return [*other, *super().requests(words), *other]
+
+    def own(self, replies: list[Reply]) -> Reply:
+        return super().own(replies[3:6])
+
+
+class ScriptInTransaction(Script):
+    """A script in a transaction, between reads of a pipeline."""
+
+    def requests(self, words: Words) -> list[Words]:
+        other = "GET", "own:other"
+        return [other, ("MULTI",), *super().requests(words), ("EXEC",), other]
+
+    @property
+    def is_answered(self) -> bool:
+        """Whether EXEC is: what stands before it may be answered earlier."""
+        if not super().is_answered:
+            return False
+        return b"\r\n*" in self.connection.sock.recv(1 << 16, socket.MSG_PEEK)
+
+    def own(self, replies: list[Reply]) -> Reply:
+        _, _, queued, done, _ = replies
+        if isinstance(queued, KVError):
+            return queued
+        return done[0] if isinstance(done, list) else done
+
+
+class Waiting(Alone):
+    """Requests that find nothing, and are served when somebody else has written."""
+
+    writes, reads, event = "BLMOVE", "XREAD", "rpush"
+
+    def do(self, *words: str, meanwhile: Callable[[], object] | None = None) -> Reply:
+        self.begin(*words)
+        self.go()
+        if meanwhile is not None:
+            eventually(self._waits, "it waits")
+            meanwhile()
+        return self.reply()
+
+    def _waits(self) -> bool:
+        return self.nodes.info("clients", self.node_id)["blocked_clients"] == "1"
+
+    def writing(self, key: str) -> Words:
+        return "BLMOVE", f"{key}:from", key, "LEFT", "RIGHT", "60"
+
+    def reading(self, key: str) -> Words:
+        return "XREAD", "BLOCK", "60000", "STREAMS", key, "0"
+
+    def feed(self, key: str) -> None:
+        self.nodes.ask("RPUSH", f"{key}:from", "new", database=self.database)
+
+    def fill(self, key: str, value: str = "old") -> None:
+        self.nodes.ask("XADD", key, "*", "field", value, database=self.database)
+
+
+class Line(Alone):
+    """Text, as with ``nc``. The answer is JSON."""
+
+    def connect(self, user: str) -> None:
+        address = self.nodes.cluster.address(self.node_id)
+        self.connection = self._closing.enter_context(LineConnection(address))  # type: ignore[assignment]
+        self.log_in(user)
+
+    def send(self, *requests: Words) -> None:
+        with suppress(ConnectionError):
+            self.connection.send(*map(" ".join, requests))
+
+    def next_reply(self) -> Reply:
+        return reply_of(self.connection.answer())  # type: ignore[attr-defined]
+
+
+def reply_of(answer: dict[str, Any] | None) -> Reply:
+    """The reply that was written as JSON."""
+    if answer is None:
+        return ClosedError()
+    if answer["status"] == "ERROR":
+        return KVError(answer["message"])
+    value = answer.get("value", answer.get("deleted", "OK" if "key" in answer else None))
+    return value.encode() if isinstance(value, str) and value != "OK" else value
+
+
+class Http(Alone):
+    """``POST /command``, as the page for browsers does it."""
+
+    def connect(self, user: str) -> None:
+        port = self.nodes.cluster.node(self.node_id).http_port
+        self._http = http.client.HTTPConnection("127.0.0.1", port, timeout=ANSWER_S)
+        self._closing.callback(self._http.close)
+        self._headers = {"Content-Type": "application/json"}
+        if user:
+            login = base64.b64encode(f"{user}:{PASSWORD}".encode()).decode()
+            self._headers["Authorization"] = f"Basic {login}"
+
+    def do_all(self, requests: Sequence[Words]) -> list[Reply]:
+        return [self.do(*words) for words in requests]
+
+    @property
+    def is_answered(self) -> bool:
+        return bool(select.select([self._http.sock], [], [], 0)[0])
+
+    def send(self, *requests: Words) -> None:
+        (words,) = requests
+        with suppress(ConnectionError):
+            self._http.request("POST", "/command", json.dumps(words), self._headers)
+
+    def next_reply(self) -> Reply:
+        try:
+            response = self._http.getresponse()
+            text = response.read().decode()
+        except OSError:
+            self._http.close()
+            return ClosedError()
+        if response.status != 200:
+            return KVError(text.strip())
+        return reply_of(json.loads(text))
+
+
+class Library(Alone):
+    """``KVStoreClient``."""
+
+    def connect(self, user: str) -> None:
+        login = Login(user=user, password=PASSWORD if user else "", database=self.database)
+        addresses = [str(self.nodes.cluster.address(self.node_id))]
+        client = KVStoreClient(addresses, timeout_s=ANSWER_S, login=login)
+        self._client = self._closing.enter_context(client)
+        self._thread = self._closing.enter_context(ThreadPoolExecutor(1))
+        self._answer: Future[Reply]
+
+    def do_all(self, requests: Sequence[Words]) -> list[Reply]:
+        return self._client.execute_many(requests)
+
+    @property
+    def is_answered(self) -> bool:
+        return self._answer.done()
+
+    def send(self, *requests: Words) -> None:
+        (words,) = requests
+        self._answer = self._thread.submit(self._client.execute, *words)
+
+    def next_reply(self) -> Reply:
+        try:
+            return self._answer.result()
+        except KVError as error:
+            return error
+
+
+Open = Callable[..., Alone]  # opens a road, with a ``user`` or a ``database``
+
+PRIMARY, SECONDARY = "primary", "secondary"
+
+# Which roads there are, and at which nodes.
+ROADS: Final[Sequence[tuple[type[Alone], str]]] = (
+    (Alone, PRIMARY),
+    (Alone, SECONDARY),
+    (Pipelined, PRIMARY),
+    (Mixed, PRIMARY),
+    (Transaction, PRIMARY),
+    (Transaction, SECONDARY),
+    (Queued, PRIMARY),
+    (Queued, SECONDARY),
+    (Script, PRIMARY),
+    (Script, SECONDARY),
+    (Function, PRIMARY),
+    (AmongScripts, PRIMARY),
+    (AmongScripts, SECONDARY),
+    (ScriptsTogether, PRIMARY),
+    (ScriptsTogether, SECONDARY),
+    (TransactionsTogether, PRIMARY),
+    (TransactionsTogether, SECONDARY),
+    (ScriptInTransaction, PRIMARY),
+    (ScriptInTransaction, SECONDARY),
+    (Waiting, PRIMARY),
+    (Waiting, SECONDARY),
+    (Line, PRIMARY),
+    (Http, PRIMARY),
+    (Http, SECONDARY),
+    (Library, PRIMARY),
+)
+
+# Where a rule means nothing, and why: by the name of the test. It must fail there, or this row is wrong.
+_NO_CONNECTION: Final = "its requests share no connection that could be told something"
+MEANINGLESS: Final[Mapping[str, Mapping[type[Alone], str]]] = {
+    "test_key_that_the_user_may_only_read_is_read": {
+        Script: "who names a key for a script needs the right to write it, as in Redis"
+    },
+    "test_read_and_deletion_when_memory_has_run_out_then_they_are_done": {
+        Function: "nothing of a function without the flag allow-oom may run then, as in Redis"
+    },
+    "test_request_is_done_in_the_database_that_was_chosen": {Http: "it has no SELECT"},
+    "test_cache_is_told_when_what_was_read_on_this_road_changes": {
+        Line: _NO_CONNECTION,
+        Http: _NO_CONNECTION,
+        Library: _NO_CONNECTION,
+    },
+    "test_cache_with_noloop_is_not_told_of_its_own_writes": {
+        Script: "documented: scripts are told. Those of Redis are not",
+        Line: _NO_CONNECTION,
+        Http: _NO_CONNECTION,
+        Library: _NO_CONNECTION,
+    },
+    "test_request_when_replies_are_off_then_it_is_done_in_silence": {
+        Line: "it has no CLIENT REPLY",
+        Http: "it has no CLIENT REPLY",
+        Library: "it has no CLIENT REPLY",
+    },
+    "test_wait_counts_the_nodes_that_have_the_write": {Http: "it has no WAIT"},
+    "test_each_command_is_answered_and_counted_as_alone": {
+        Line: "its answers have a form of their own"
+    },
+    "test_refused_and_failed_calls_are_counted_by_command": {
+        Line: "there GET also shows collections, so it does not fail"
+    },
+    "test_key_that_is_read_after_no_touch_is_not_in_use": {
+        Http: _NO_CONNECTION,
+        Library: _NO_CONNECTION,
+    },
+}
