@@ -18,7 +18,7 @@ check:  ## formatting, lint and types
 
 tables:  ## write the tables and charts of the docs, from the code and from what was measured
 	$(PYTHON) -m docs.tables
-	$(PYTHON) -m benchmarks.pages
+	$(PYTHON) -m benchmarks.harness.doc_tables
 
 test:  ## the fast tests, without server processes
 	$(PYTHON) -m pytest -m "not (slow or proof or cluster)"

@@ -28,9 +28,9 @@ from typing import Any, Final, NamedTuple
 
 import redis
 
-from benchmarks import pages
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import (
+from benchmarks.harness import doc_tables
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import (
     HOST,
     ROOT,
     KVCluster,
@@ -40,7 +40,7 @@ from benchmarks.systems import (
     require,
     scratch_directory,
 )
-from benchmarks.workload import LoadError
+from benchmarks.harness.workload import LoadError
 
 HERE: Final = Path(__file__).parent
 JOBS_S_MAX: Final = 600.0  # for all jobs of an application
@@ -75,8 +75,8 @@ def _sidekiq(_: Path) -> Sequence[str]:
 
 APPLICATIONS: Final = {
     "BullMQ": Application(_bullmq, "npm", "npm"),
-    "Celery": Application(_python("benchmarks.application_celery")),
-    "Icinga": Application(_python("benchmarks.application_icinga"), "icinga2", "icinga2"),
+    "Celery": Application(_python("benchmarks.clients.application_celery")),
+    "Icinga": Application(_python("benchmarks.clients.application_icinga"), "icinga2", "icinga2"),
     "Sidekiq": Application(_sidekiq, "sidekiq", "ruby-sidekiq"),
 }
 
@@ -172,7 +172,9 @@ def with_recorded(runs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     """These runs, and the recorded ones of other applications."""
     measured = {run["application"] for run in runs}
     others = [
-        run for run in pages.recorded("applications")["runs"] if run["application"] not in measured
+        run
+        for run in doc_tables.recorded("applications")["runs"]
+        if run["application"] not in measured
     ]
     return sorted([*others, *runs], key=lambda run: str(run["application"]))
 

@@ -24,10 +24,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.pages import markdown, short
-from benchmarks.report import say
-from benchmarks.systems import KVCluster, scratch_directory
-from benchmarks.workload import IN_SESSION, WORKLOADS, Cost, LoadError, Workload
+from benchmarks.harness.doc_tables import markdown, short
+from benchmarks.harness.report import say
+from benchmarks.harness.systems import KVCluster, scratch_directory
+from benchmarks.harness.workload import IN_SESSION, WORKLOADS, Cost, LoadError, Workload
 from cluster_manager import ManagerError
 from kvstore.manager.manager import SERVER_SCRIPT
 

@@ -32,8 +32,8 @@ import psutil
 import redis
 
 from benchmarks.blocks import MILLION, new_store, write
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import (
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import (
     HOST,
     KVCluster,
     primary_of,

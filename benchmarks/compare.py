@@ -32,15 +32,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.report import (
+from benchmarks.harness.report import (
     add_record_option,
     machine_facts,
     report,
     rounded,
     say,
 )
-from benchmarks.systems import SYSTEMS, KVCluster, RedisWaitaof, System, scratch_directory
-from benchmarks.workload import WORKLOADS, LoadError, Sample, Workload, median
+from benchmarks.harness.systems import SYSTEMS, KVCluster, RedisWaitaof, System, scratch_directory
+from benchmarks.harness.workload import WORKLOADS, LoadError, Sample, Workload, median
 from cluster_manager import ManagerError
 
 

@@ -14,9 +14,9 @@ import argparse
 import time
 from pathlib import Path
 
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import primary_of, scratch_directory, silent, start_kv_cluster
-from benchmarks.workload import LoadError
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import primary_of, scratch_directory, silent, start_kv_cluster
+from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager
 from kvstore.client import KVStoreClient
 

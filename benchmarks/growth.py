@@ -22,9 +22,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benchmarks.report import add_record_option, machine_facts, report, rounded, say
-from benchmarks.systems import KVCluster, processes_of, scratch_directory, used_s, wait_until
-from benchmarks.workload import USUAL, LoadError, Workload
+from benchmarks.harness.report import add_record_option, machine_facts, report, rounded, say
+from benchmarks.harness.systems import (
+    KVCluster,
+    processes_of,
+    scratch_directory,
+    used_s,
+    wait_until,
+)
+from benchmarks.harness.workload import USUAL, LoadError, Workload
 from cluster_manager import ManagerError
 
 VALUES_BYTES_MAX = 64 * 2**20  # of all keys together

@@ -29,8 +29,9 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import (
+from benchmarks.harness.background_writers import ClosedLoop, OpenLoop, Write, key, value
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import (
     NODES,
     ROOT,
     primary_of,
@@ -40,8 +41,7 @@ from benchmarks.systems import (
     used_s,
     wait_until,
 )
-from benchmarks.workload import LoadError, percentile
-from benchmarks.writers import ClosedLoop, OpenLoop, Write, key, value
+from benchmarks.harness.workload import LoadError, percentile
 from cluster_manager import ClusterManager, ManagerError, verify
 from kvstore.client import KVStoreClient
 from kvstore.errors import KVError

@@ -20,8 +20,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import KVCluster, primary_of, scratch_directory
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import KVCluster, primary_of, scratch_directory
 from cluster_manager import ManagerError
 from kvstore.errors import KVError
 from kvstore.protocol.resp import ReplyParser, encode_request

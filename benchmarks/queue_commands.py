@@ -31,8 +31,8 @@ from typing import Final, NamedTuple
 
 import redis
 
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import (
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import (
     HOST,
     KVCluster,
     RedisReplicas,
@@ -42,7 +42,7 @@ from benchmarks.systems import (
     scratch_directory,
     used_s,
 )
-from benchmarks.workload import LoadError, key
+from benchmarks.harness.workload import LoadError, key
 from kvstore.protocol.resp import encode_request
 
 CONNECTIONS: Final = 50

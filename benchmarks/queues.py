@@ -35,11 +35,16 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from benchmarks import pages
-from benchmarks.failing_clusters import FailingCluster, LastNodeLeads, RedisWithSentinel, ThisStore
+from benchmarks.harness import doc_tables
+from benchmarks.harness.failing_clusters import (
+    FailingCluster,
+    LastNodeLeads,
+    RedisWithSentinel,
+    ThisStore,
+)
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import ROOT, require, scratch_directory, wait_until
 from benchmarks.redis_clients import kill
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import ROOT, require, scratch_directory, wait_until
 
 HERE: Final = Path(__file__).parent
 WORKERS: Final = 6  # of each library
@@ -107,19 +112,19 @@ def _python(name: str, package: str, *worker: str) -> Library:
 
 
 def _celery(_: Path) -> Library:
-    worker = ("celery", "-A", "benchmarks.queue_celery", "worker", "--concurrency", "1")
+    worker = ("celery", "-A", "benchmarks.clients.queue_celery", "worker", "--concurrency", "1")
     return _python("Celery", "celery", *worker)
 
 
 def _rq(_: Path) -> Library:
     # By default an idle worker looks for abandoned tasks every seven minutes.
     often = ("--worker-ttl", "20", "--maintenance-interval", "10", "--job-monitoring-interval", "5")
-    worker = ("rq.cli", "worker", "--config", "benchmarks.queue_rq", *often)
+    worker = ("rq.cli", "worker", "--config", "benchmarks.clients.queue_rq", *often)
     return _python("RQ", "rq", *worker)
 
 
 def _dramatiq(_: Path) -> Library:
-    worker = ("dramatiq", "benchmarks.queue_dramatiq", "--processes", "1")
+    worker = ("dramatiq", "benchmarks.clients.queue_dramatiq", "--processes", "1")
     return _python("Dramatiq", "dramatiq", *worker)
 
 
@@ -324,7 +329,7 @@ def await_quiet(trials: Sequence[Trial]) -> float:
 
 def with_recorded(runs: Sequence[Run]) -> list[Run]:
     """These runs, and the recorded ones that they do not replace."""
-    recorded = pages.recorded("queues")["runs"]
+    recorded = doc_tables.recorded("queues")["runs"]
     by_name = {(str(run["system"]), str(run["library"])): run for run in (*recorded, *runs)}
     return [by_name[name] for name in sorted(by_name)]
 

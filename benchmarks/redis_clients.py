@@ -36,11 +36,11 @@ from typing import Final, NamedTuple
 import psutil
 import redis
 
-from benchmarks import pages
-from benchmarks.calls import Call, Round, Summary, noticed
-from benchmarks.failing_clusters import FailingCluster, RedisWithSentinel, WithLearner
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import require, run_tool, scratch_directory, wait_until
+from benchmarks.harness import doc_tables
+from benchmarks.harness.call_outcomes import Call, Round, Summary, noticed
+from benchmarks.harness.failing_clusters import FailingCluster, RedisWithSentinel, WithLearner
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import require, run_tool, scratch_directory, wait_until
 from kvstore.settings.address import Address
 
 HERE: Final = Path(__file__).parent
@@ -272,7 +272,7 @@ def some_kinds(text: str) -> list[str]:
 def recorded_before(programs: Sequence[Mapping[str, object]]) -> list[Mapping[str, object]]:
     """The figures of all kinds of clients that were not measured now."""
     measured = {(program["system"], program["kind"]) for program in programs}
-    old = pages.recorded("redis_clients")["programs"]
+    old = doc_tables.recorded("redis_clients")["programs"]
     return [program for program in old if (program["system"], program["kind"]) not in measured]
 
 

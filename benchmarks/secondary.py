@@ -13,9 +13,9 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from benchmarks.report import add_record_option, machine_facts, report, say
-from benchmarks.systems import KVCluster, primary_of, redis_benchmark, scratch_directory
-from benchmarks.workload import VALUE_BYTES, LoadError, Workload
+from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.systems import KVCluster, primary_of, redis_benchmark, scratch_directory
+from benchmarks.harness.workload import VALUE_BYTES, LoadError, Workload
 from cluster_manager import ManagerError
 
 KEYS: Final = 100_000

@@ -23,10 +23,10 @@ from collections.abc import Mapping, Sequence
 
 import psutil
 
-from benchmarks.pages import markdown, short
-from benchmarks.report import say
-from benchmarks.systems import NODES, scratch_directory, silent
-from benchmarks.workload import LoadError
+from benchmarks.harness.doc_tables import markdown, short
+from benchmarks.harness.report import say
+from benchmarks.harness.systems import NODES, scratch_directory, silent
+from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager
 from kvstore.client import KVStoreClient
 

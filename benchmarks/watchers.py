@@ -31,9 +31,9 @@ from typing import Final
 
 import redis
 
-from benchmarks.pages import markdown, short
-from benchmarks.report import say
-from benchmarks.systems import (
+from benchmarks.harness.doc_tables import markdown, short
+from benchmarks.harness.report import say
+from benchmarks.harness.systems import (
     HOST,
     KVCluster,
     Processes,
@@ -42,7 +42,7 @@ from benchmarks.systems import (
     scratch_directory,
     wait_until,
 )
-from benchmarks.workload import Cost, LoadError, Workload, percentile
+from benchmarks.harness.workload import Cost, LoadError, Workload, percentile
 from cluster_manager import ManagerError
 from kvstore.client import KVStoreClient
 from kvstore.manager.ports import free_ports

@@ -25,9 +25,9 @@ from typing import Any, Final
 import psutil
 import redis
 
-from benchmarks.pages import markdown, short
-from benchmarks.report import machine_facts, say
-from benchmarks.systems import (
+from benchmarks.harness.doc_tables import markdown, short
+from benchmarks.harness.report import machine_facts, say
+from benchmarks.harness.systems import (
     HOST,
     NODES,
     RedisBenchmark,
@@ -38,7 +38,7 @@ from benchmarks.systems import (
     silent,
     wait_until,
 )
-from benchmarks.workload import LoadError, Workload
+from benchmarks.harness.workload import LoadError, Workload
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager.node_client import ask
 from tests.chaos.classes import TROUBLED_SERVER

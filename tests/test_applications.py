@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.pages import applications
+from benchmarks.harness.doc_tables import applications
 
 
 def _cells(seconds: dict[str, list[float | None]]) -> list[str]:

@@ -1,8 +1,8 @@
-"""``benchmarks/calls.py``: what follows from the calls of a program."""
+"""``benchmarks/harness/call_outcomes.py``: what follows from the calls of a program."""
 
 from __future__ import annotations
 
-from benchmarks.calls import Call, Noticed, Round, noticed
+from benchmarks.harness.call_outcomes import Call, Noticed, Round, noticed
 
 ROUNDS = [Round("kill -9", 10.0, None), Round("SIGTERM", 20.0, None)]
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import pages as results
+from benchmarks.harness import doc_tables as results
 from docs.tables import put, tables
 from kvstore.manager.local_nodes import NODES_DEFAULT
 from kvstore.manager.manager import BASE_PORT_DEFAULT

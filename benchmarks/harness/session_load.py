@@ -2,7 +2,7 @@
 
 Each connection has its own session, as each ``KVStoreClient`` has, and one request under way.
 
-    python -m benchmarks.session_load --port 6379 --connections 50 --requests 100000
+    python -m benchmarks.harness.session_load --port 6379 --connections 50 --requests 100000
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import selectors
 import socket
 import time
 
-from benchmarks.workload import LoadError, Sample, key, percentile
+from benchmarks.harness.workload import LoadError, Sample, key, percentile
 from kvstore.protocol.resp import encode_request
 
 RECEIVE_BYTES = 4096

@@ -1,7 +1,7 @@
 """What all benchmarks share: facts about the machine, and what becomes of the figures.
 
 Each program prints a table in markdown. With ``--record`` it also writes the figures as JSON, and
-``pages.py`` brings them into the docs. They hold no host name, user or path.
+``doc_tables.py`` brings them into the docs. They hold no host name, user or path.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from benchmarks import pages
-from benchmarks.workload import Cost, Sample, percentile
+from benchmarks.harness import doc_tables
+from benchmarks.harness.workload import Cost, Sample, percentile
 
 FSYNC_TRIALS: Final = 200
 FSYNC_BYTES: Final = 4096
@@ -90,12 +90,12 @@ def report(
 ) -> None:
     """Print the table of these figures. Also keep them, if that is wanted."""
     found = {"machine": machine, "note": note, **figures}
-    print(pages.TABLES[name](found))
+    print(doc_tables.TABLES[name](found))
     if is_recorded:
         lines = [f"{json.dumps(field)}: {json.dumps(value)}" for field, value in found.items()]
         text = "{\n" + ",\n".join(lines) + "\n}\n"
-        (pages.RESULTS / f"{name}.json").write_text(text, encoding="utf-8")
-        pages.write()
+        (doc_tables.RESULTS / f"{name}.json").write_text(text, encoding="utf-8")
+        doc_tables.write()
 
 
 def rounded(sample: Sample | Cost) -> dict[str, float]:

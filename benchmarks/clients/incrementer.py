@@ -1,6 +1,6 @@
 """A program that counts with redis-py, as its documentation shows, while the servers fail.
 
-    python benchmarks/incrementer.py sentinel PREFIX 127.0.0.1:6379,127.0.0.1:6380
+    python benchmarks/clients/incrementer.py sentinel PREFIX 127.0.0.1:6379,127.0.0.1:6380
 
 ``plain``, ``sentinel`` or ``cluster`` is the kind of client. A plain one knows the first address
 only. All settings are those that the library has by itself.

@@ -3,7 +3,7 @@
 Each connection sends ``--pipeline`` SETs and one ``WAIT 1`` together. They count when all replies
 have come and WAIT has found a replica. Like redis-benchmark it is one process with one thread.
 
-    python -m benchmarks.wait_load --port 6379 --connections 50 --seconds 3
+    python -m benchmarks.harness.wait_load --port 6379 --connections 50 --seconds 3
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import selectors
 import socket
 import time
 
-from benchmarks.workload import LoadError, Sample, key, percentile
+from benchmarks.harness.workload import LoadError, Sample, key, percentile
 from kvstore.protocol.resp import encode_request
 
 WAIT_TIMEOUT_MS = 5000

@@ -1,7 +1,7 @@
 """Clients that write while something else is measured. They run in a process of their own.
 
-    python -m benchmarks.writers open-loop --port 6379 --keys 1000000
-    python -m benchmarks.writers closed-loop --nodes 127.0.0.1:6379,127.0.0.1:6380 --keys 1000000
+    python -m benchmarks.harness.background_writers open-loop --port 6379 --keys 1000000
+    python -m benchmarks.harness.background_writers closed-loop --nodes 127.0.0.1:6379,127.0.0.1:6380 --keys 1000000
 
 ``open-loop``: a SET is due at a fixed rate, whether earlier ones are answered or not. A pool of
 connections sends them, one at a time on each. If no connection is free the SET waits, and its
@@ -31,8 +31,8 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from benchmarks.systems import HOST, ROOT
-from benchmarks.workload import KEY_DIGITS, LoadError
+from benchmarks.harness.systems import HOST, ROOT
+from benchmarks.harness.workload import KEY_DIGITS, LoadError
 from kvstore.client import KVStoreClient
 from kvstore.errors import KVError
 
@@ -79,7 +79,7 @@ class _Background:
 
     def __init__(self, *argv: str) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.writers", *argv],
+            [sys.executable, "-m", "benchmarks.harness.background_writers", *argv],
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -10,7 +10,7 @@ import time
 
 import celery
 
-NAME = "benchmarks.application_celery"
+NAME = "benchmarks.clients.application_celery"
 URL = os.environ["REDIS_URL"]
 app = celery.Celery(NAME, broker=URL, backend=URL)
 

@@ -18,7 +18,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from benchmarks.systems import (
+from benchmarks.harness.systems import (
     HOST,
     NODES,
     primary_of,
@@ -27,7 +27,7 @@ from benchmarks.systems import (
     start_kv_cluster,
     wait_until,
 )
-from benchmarks.workload import LoadError
+from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager
 from kvstore.manager.ports import free_ports
 from kvstore.settings.address import Address

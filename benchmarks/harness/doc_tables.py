@@ -1,6 +1,6 @@
 """The tables and charts of the pages, from the figures in ``benchmarks/results``.
 
-    python -m benchmarks.pages
+    python -m benchmarks.harness.doc_tables
 
 A table has its place in a page between ``<!-- results: growth -->`` and ``<!-- end of results -->``.
 A chart has panels of bars, and each panel a scale of its own.
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.workload import USUAL, WORKLOADS, Workload
+from benchmarks.harness.workload import USUAL, WORKLOADS, Workload
 from docs.tables import DOCS, put
 
 RESULTS: Final = Path(__file__).parent / "results"

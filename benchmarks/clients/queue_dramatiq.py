@@ -3,7 +3,7 @@
 import dramatiq
 from dramatiq.brokers.redis import RedisBroker
 
-from benchmarks import queue_tasks
+from benchmarks.clients import queue_tasks
 
 dramatiq.set_broker(RedisBroker(client=queue_tasks.connect()))
 work = dramatiq.actor(queue_tasks.work)

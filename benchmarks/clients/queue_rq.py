@@ -2,7 +2,7 @@
 
 from rq import Queue, Retry
 
-from benchmarks import queue_tasks
+from benchmarks.clients import queue_tasks
 
 # `rq worker --config` reads one of these.
 if sentinels := queue_tasks.sentinels():

@@ -2,7 +2,7 @@
 
 from celery import Celery
 
-from benchmarks import queue_tasks
+from benchmarks.clients import queue_tasks
 
 app = Celery("queues", broker=queue_tasks.URLS)
 app.conf.broker_transport_options = {

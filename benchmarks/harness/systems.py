@@ -32,7 +32,7 @@ from typing import Protocol
 import psutil
 import redis
 
-from benchmarks.workload import (
+from benchmarks.harness.workload import (
     IN_SESSION,
     KEY_PREFIX,
     VALUE_BYTES,
@@ -260,7 +260,7 @@ def redis_benchmark(
     if workload == IN_SESSION:
         output = run_tool(
             [
-                *(sys.executable, "-m", "benchmarks.session_load", "--port", str(port)),
+                *(sys.executable, "-m", "benchmarks.harness.session_load", "--port", str(port)),
                 *("--connections", str(workload.connections), "--requests", str(requests)),
                 *("--keys", str(keys), "--value", value),
             ]
@@ -496,7 +496,7 @@ class RedisReplicas:
         value = random_value(workload)
         output = run_tool(
             [
-                *(sys.executable, "-m", "benchmarks.wait_load"),
+                *(sys.executable, "-m", "benchmarks.harness.wait_load"),
                 *("--port", str(self._ports[0]), "--seconds", str(seconds)),
                 *("--connections", str(workload.connections)),
                 *("--pipeline", str(workload.pipeline)),

@@ -1,0 +1,1 @@
+"""Applications that the benchmarks run, written with Redis' client libraries."""

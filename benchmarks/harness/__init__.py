@@ -1,0 +1,1 @@
+"""Shared by the benchmarks: the systems under test, load generators and reports."""
