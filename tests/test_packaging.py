@@ -19,7 +19,13 @@ from tests.support.program import ROOT, copy_program, run_program, sources
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 # The page of --http-port, and what tells type checkers that there are types.
-DATA_FILES = ("kvstore/server/http/page.html", "kvstore/py.typed", "raft/py.typed")
+DATA_FILES = (
+    "kvstore/scripts/prelude.lua",
+    "kvstore/scripts/libraries.lua",
+    "kvstore/server/http/page.html",
+    "kvstore/py.typed",
+    "raft/py.typed",
+)
 
 
 class Installation:

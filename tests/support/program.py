@@ -42,7 +42,7 @@ def run_program(argv: Sequence[object], cwd: Path, environ: Mapping[str, str]) -
 
 def copy_program(to: Path, root: Path = ROOT) -> Path:
     """The programs and packages of ``root``, in a directory that is made if it is missing."""
-    for path in sources(root):
+    for path in (*sources(root), *root.glob("kvstore/scripts/*.lua")):
         target = to / path.relative_to(root)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(path, target)

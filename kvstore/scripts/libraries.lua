@@ -1,19 +1,14 @@
-"""The libraries that Redis adds to Lua for scripts: ``cjson``, ``cmsgpack``, ``bit`` and ``struct``.
+-- The libraries that Redis adds to Lua for scripts: cjson, cmsgpack, bit and struct.
+--
+-- What queues use all the time is written in Lua. So its time and memory are limited as those of any script.
+-- The rest is in kvstore/scripts/lua_bits.py. Those of Lua's own functions that Redis has changed are here too.
+--
+-- Replies and errors are those of Redis 7. One thing differs: what a script sets, as the precision of
+-- numbers, ends with the script.
+--
+-- A chunk that gets two functions of the sandbox, its protected tables, and the functions of ``lua_bits``. It
+-- returns a table of the libraries, a function that sets their options back, and Lua's own functions.
 
-What queues use all the time is written in Lua. So its time and memory are limited as those of any script.
-The rest is in ``kvstore/scripts/lua_bits.py``. Those of Lua's own functions that Redis has changed are here too.
-
-Replies and errors are those of Redis 7. One thing differs: what a script sets, as the precision of
-numbers, ends with the script.
-"""
-
-from __future__ import annotations
-
-from typing import Final
-
-# A chunk that gets two functions of the sandbox, its protected tables, and the functions of ``lua_bits``. It
-# returns a table of the libraries, a function that sets their options back, and Lua's own functions.
-LIBRARIES: Final = rb"""
 local getinfo, only_line, shown, shown_metatable, pack_float, unpack_float, bit_of, struct_pack, struct_unpack, struct_size = ...
 local raise, next, select, tonumber, tostring, type = error, next, select, tonumber, tostring, type
 local byte, char, find, format, gsub, lower, sub = string.byte, string.char, string.find, string.format, string.gsub, string.lower, string.sub
@@ -861,4 +856,3 @@ local function reset()
 end
 
 return {bit = bit, cjson = cjson, cmsgpack = cmsgpack, struct = struct}, reset, functions
-"""

@@ -1,0 +1,612 @@
+-- The Lua side of the sandbox: protected globals, the redis table, and conversion of replies.
+--
+
+local ask, ask_long, sha1hex, version, version_number, load_libraries, library_functions = ...
+local clock, error, getinfo, getmetatable, ipairs, next, pairs = os.clock, error, debug.getinfo, getmetatable, ipairs, next, pairs
+local rawget, select, setfenv, setmetatable, tostring, type = rawget, select, setfenv, setmetatable, tostring, type
+local byte, format, gsub, find, lower, sub = string.byte, string.format, string.gsub, string.find, string.lower, string.sub
+local dump, match, tonumber, unpack = string.dump, string.match, tonumber, unpack
+local ceil, concat, floor, loadstring, xpcall = math.ceil, table.concat, math.floor, loadstring, xpcall
+local collectgarbage, newproxy, pcall, sethook = collectgarbage, newproxy, pcall, debug.sethook
+
+-- ---- Python ----
+
+local python = getmetatable(ask) -- which all its objects share
+for name in pairs(python) do
+  if name ~= "__call" and name ~= "__gc" then
+    python[name] = nil
+  end
+end
+python.__metatable = false
+
+local function results(done, ...)
+  if done then
+    return ...
+  end
+  -- It is an exception. The functions catch their own, so there was no memory for what they returned.
+  error({err = "ERR not enough memory"})
+end
+
+local function hidden(call)
+  return function(...)
+    return results(pcall(call, ...))
+  end
+end
+
+local short_ask = ask
+sha1hex = hidden(sha1hex)
+
+-- A call from Lua has room for 8,000 values in all, so as many words go in a table.
+function ask(how, ...)
+  local count = select("#", ...)
+  if count < 7900 then
+    return results(pcall(short_ask, how, ...))
+  end
+  return results(pcall(ask_long, how, count, {...}))
+end
+
+-- ---- What scripts see, and can't change ----
+
+local function refuse_change()
+  error("Attempt to modify a readonly table", 2)
+end
+
+local shown = {} -- the values behind each protected table
+
+-- It is userdata, which passes for a table: see "Lua's own functions" in libraries.lua.
+local function protected(values)
+  local object = newproxy(true)
+  local meta, name = getmetatable(object), gsub(tostring(object), "^userdata", "table")
+  meta.__index, meta.__newindex, meta.__metatable = values, refuse_change, false
+  function meta.__len() return #values end
+  function meta.__tostring() return name end
+  shown[object] = values
+  return object
+end
+
+local strict = {__index = function(_, name)
+  error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+end}
+local globals = setmetatable({}, strict)
+local visible = {__index = globals, __newindex = refuse_change, __metatable = false}
+local environment = setmetatable({}, visible)
+
+for _, name in ipairs({
+  "_VERSION", "assert", "error", "ipairs", "next", "rawequal", "select", "tonumber", "tostring", "xpcall",
+}) do
+  globals[name] = _G[name]
+end
+for _, name in ipairs({"coroutine", "math", "string", "table"}) do
+  globals[name] = protected(_G[name])
+end
+globals._G = protected(globals)
+
+local strings = getmetatable("")
+strings.__index = globals.string
+strings.__metatable = protected({__index = globals.string})
+
+function globals.collectgarbage(option)
+  return option == "count" and collectgarbage("count") or 0
+end
+
+function globals.gcinfo()
+  return floor(collectgarbage("count"))
+end
+
+-- Of an error with a text in "err", as those of redis.call, only that text is left.
+local function outcome(done, ...)
+  if done then
+    return true, ...
+  end
+  local text = type(...) == "table" and (...).err
+  if type(text) == "string" or type(text) == "number" then
+    return false, text
+  end
+  return false, ...
+end
+
+function globals.pcall(...)
+  return outcome(pcall(...))
+end
+
+-- Whether a function in this chunk has "..." behind more than one parameter. There Lua 5.1 writes
+-- beyond its stack (CVE-2014-5461). Only the compiled code tells: see ldump.c for its format.
+local function has_wide_function(chunk)
+  local code, at = dump(chunk), 13 -- behind the header
+
+  local function integer()
+    local a, b, c, d = byte(code, at, at + 3)
+    at = at + 4
+    return a + 256 * (b + 256 * (c + 256 * d))
+  end
+
+  local function skip(size, count)
+    at = at + size * count
+  end
+
+  local function skip_string()
+    skip(1, integer() + 4) -- the size has 8 bytes
+  end
+
+  local function is_wide()
+    skip_string() -- the source
+    skip(4, 2) -- its lines
+    local _, parameters, varargs = byte(code, at, at + 2)
+    if varargs ~= 0 and parameters > 1 then
+      return true
+    end
+    skip(1, 4)
+    skip(4, integer()) -- instructions
+    for _ = 1, integer() do -- constants
+      local kind = byte(code, at)
+      skip(1, 1)
+      if kind == 4 then
+        skip_string()
+      else
+        skip(1, kind == 3 and 8 or kind) -- a number; a boolean is 1, and nil 0
+      end
+    end
+    for _ = 1, integer() do
+      if is_wide() then
+        return true
+      end
+    end
+    skip(4, integer()) -- the lines of the instructions
+    for _ = 1, integer() do -- local variables
+      skip_string()
+      skip(4, 2)
+    end
+    for _ = 1, integer() do -- upvalues
+      skip_string()
+    end
+    return false
+  end
+
+  return is_wide()
+end
+
+-- Compiled code is never checked by Lua, and could do anything.
+local function compile(code, name)
+  if type(code) == "string" and byte(code) == 27 then
+    return nil, "attempt to load a binary chunk"
+  end
+  -- Lua 5.1 copies the name up to a zero, and may free the copy while it compiles (CVE-2025-49844).
+  -- Without a zero there is no copy: equal strings are one, which is held here.
+  name = match(name, "^%Z*")
+  local chunk, mistake = loadstring(code, name)
+  if chunk and find(code, "...", 1, true) and has_wide_function(chunk) then
+    return nil, "a function with '...' may have one other parameter at most"
+  end
+  return chunk and setfenv(chunk, environment), mistake
+end
+
+function globals.loadstring(code, name)
+  return compile(code, name or code)
+end
+
+function globals.load(next_piece, name)
+  local pieces = {}
+  for piece in next_piece do
+    if piece == "" then break end
+    pieces[#pieces + 1] = piece
+  end
+  return compile(concat(pieces), name or "=(load)")
+end
+
+-- ---- redis ----
+
+-- As the functions of Redis read a number: what is none counts as 0.
+local function whole(value)
+  local number = tonumber(value) or 0
+  return number < 0 and ceil(number) or floor(number)
+end
+
+local protocol -- that the script has chosen for the replies that it gets
+
+-- ``kind`` says what is more than a plain value: the field of a table, or that a command has failed.
+local function result_of(value, kind)
+  if kind == nil then
+    return value
+  elseif kind == "failed" then
+    return {err = value, ignore_error_stats_update = true}
+  end
+  return {[kind] = value}
+end
+
+local redis = {
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+  REDIS_VERSION = version, REDIS_VERSION_NUM = version_number,
+}
+globals.redis = protected(redis)
+
+function redis.pcall(...)
+  return result_of(ask(protocol, ...))
+end
+
+function redis.call(...)
+  local value, kind = ask(protocol, ...)
+  if kind == nil then
+    return value
+  elseif kind == "err" or kind == "failed" then
+    error(result_of(value, kind))
+  end
+  return {[kind] = value}
+end
+
+function redis.acl_check_cmd(...)
+  local value, kind = ask(0, ...)
+  if kind then
+    error({err = value})
+  end
+  return value == 1
+end
+
+function redis.status_reply(...)
+  if select("#", ...) ~= 1 or type(...) ~= "string" then
+    return {err = "ERR wrong number or type of arguments"}
+  end
+  return {ok = (...)}
+end
+
+function redis.error_reply(...)
+  if select("#", ...) ~= 1 or type(...) ~= "string" then
+    return {err = "ERR wrong number or type of arguments"}
+  end
+  local text = gsub(..., "^%-", "")
+  return {err = find(text, " ", 1, true) and text or "ERR " .. text}
+end
+
+function redis.sha1hex(...)
+  if select("#", ...) ~= 1 then
+    error({err = "ERR wrong number of arguments"})
+  end
+  local text = ...
+  return sha1hex((type(text) == "string" or type(text) == "number") and tostring(text) or "")
+end
+
+-- It writes nothing, and has Redis' errors.
+function redis.log(level, ...)
+  if select("#", ...) < 1 then
+    error({err = "ERR redis.log() requires two arguments or more."})
+  elseif not tonumber(level) then
+    error({err = "ERR First argument must be a number (log level)."})
+  elseif not (whole(level) >= 0 and whole(level) <= 3) then -- it may be no number: 0/0
+    error({err = "ERR Invalid debug level."})
+  end
+end
+
+function redis.setresp(...)
+  if select("#", ...) ~= 1 then
+    error({err = "ERR redis.setresp() requires one argument."})
+  elseif whole(...) ~= 2 and whole(...) ~= 3 then
+    error({err = "ERR RESP version must be 2 or 3."})
+  end
+  protocol = whole(...)
+end
+
+-- The log holds what a script has written, whatever it asks for.
+function redis.set_repl(...)
+  if select("#", ...) ~= 1 then
+    error({err = "ERR redis.set_repl() requires two arguments."})
+  elseif not (whole(...) >= 0 and whole(...) <= 3) then
+    error({err = "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE."})
+  end
+end
+
+function redis.replicate_commands()
+  return true
+end
+
+function redis.debug()
+end
+
+-- There is no debugger to stop at.
+function redis.breakpoint()
+  return false
+end
+
+-- ---- Replies, in the words of the client's protocol ----
+
+local encode -- a function of a value, the client's protocol, and how deep the value lies
+
+local function integer(number)
+  if not (number >= -2 ^ 63 and number < 2 ^ 63) then
+    return "-9223372036854775808"
+  end
+  local text = format("%.0f", number < 0 and ceil(number) or floor(number))
+  return text == "-0" and "0" or text
+end
+
+local function line(text)
+  return (gsub(text, "[\r\n]", " "))
+end
+
+local function bulk(text)
+  return "$" .. #text .. "\r\n" .. text .. "\r\n"
+end
+
+local function array(items, resp, depth)
+  local parts = {""}
+  while true do
+    local item = rawget(items, #parts)
+    if item == nil then
+      parts[1] = "*" .. #parts - 1 .. "\r\n"
+      return concat(parts)
+    end
+    parts[#parts + 1] = encode(item, resp, depth)
+  end
+end
+
+local function pairs_of(items, resp, depth, both)
+  local parts = {""}
+  for key, value in next, items do
+    parts[#parts + 1] = encode(key, resp, depth)
+    if both then
+      parts[#parts + 1] = encode(value, resp, depth)
+    end
+  end
+  local count = #parts - 1
+  if resp == 3 and both then
+    parts[1] = "%" .. count / 2 .. "\r\n"
+  else
+    parts[1] = (resp == 3 and "~" or "*") .. count .. "\r\n"
+  end
+  return concat(parts)
+end
+
+local function encode_table(value, resp, depth)
+  local field = rawget(value, "err")
+  if type(field) == "string" then
+    return "-" .. line(field) .. "\r\n"
+  end
+  field = rawget(value, "ok")
+  if type(field) == "string" then
+    return "+" .. line(field) .. "\r\n"
+  end
+  field = rawget(value, "double")
+  if type(field) == "number" then
+    local text = format("%.17g", field)
+    return resp == 3 and "," .. text .. "\r\n" or bulk(text)
+  end
+  field = rawget(value, "map")
+  if type(field) == "table" then
+    return pairs_of(field, resp, depth, true)
+  end
+  field = rawget(value, "set")
+  if type(field) == "table" then
+    return pairs_of(field, resp, depth, false)
+  end
+  field = rawget(value, "big_number")
+  if type(field) == "string" then
+    return resp == 3 and "(" .. line(field) .. "\r\n" or bulk(line(field))
+  end
+  field = rawget(value, "verbatim_string")
+  if type(field) == "table" then
+    local kind, text = rawget(field, "format"), rawget(field, "string")
+    if type(kind) == "string" and type(text) == "string" then
+      if resp == 3 then
+        return "=" .. #text + 4 .. "\r\n" .. sub(kind .. "   ", 1, 3) .. ":" .. text .. "\r\n"
+      end
+      return bulk(text)
+    end
+  end
+  return array(value, resp, depth)
+end
+
+function encode(value, resp, depth)
+  local kind = type(value)
+  if kind == "string" then
+    return bulk(value)
+  elseif kind == "number" then
+    return ":" .. integer(value) .. "\r\n"
+  elseif kind == "table" then
+    if depth == 0 then
+      return "-ERR reached lua stack limit\r\n"
+    end
+    return encode_table(value, resp, depth - 1)
+  elseif shown[value] then
+    return "*0\r\n"
+  elseif kind == "boolean" and protocol == 3 then
+    return resp == 3 and (value and "#t\r\n" or "#f\r\n") or (value and ":1\r\n" or ":0\r\n")
+  elseif value == true then
+    return ":1\r\n"
+  end
+  return resp == 3 and "_\r\n" or "$-1\r\n"
+end
+
+-- ---- Libraries of functions ----
+
+local registered -- by the library that loads now: a row for each function, by its name
+
+local function refuse(mistake)
+  error({err = "ERR " .. mistake})
+end
+
+local known_flags = {
+  ["no-writes"] = true, ["allow-oom"] = true, ["allow-stale"] = true, ["no-cluster"] = true, ["allow-cross-slot-keys"] = true,
+}
+
+local function is_text(value)
+  return type(value) == "string" or type(value) == "number"
+end
+
+local function checked_flags(flags)
+  if type(flags) ~= "table" then
+    refuse("flags argument to redis.register_function must be a table representing function flags")
+  end
+  local given = {}
+  for _, flag in ipairs(flags) do
+    if not known_flags[flag] then
+      refuse("unknown flag given")
+    end
+    given[flag] = true
+  end
+  return given
+end
+
+local function named_arguments(options)
+  if type(options) ~= "table" then
+    refuse("calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments).")
+  end
+  local given = {}
+  for key, value in next, options do
+    if not is_text(key) then
+      refuse("named argument key given to redis.register_function is not a string")
+    end
+    key = lower(key)
+    if key == "flags" then
+      value = checked_flags(value)
+    elseif key == "callback" then
+      if type(value) ~= "function" then
+        refuse("callback argument given to redis.register_function must be a function")
+      end
+    elseif key ~= "function_name" and key ~= "description" then
+      refuse("unknown argument given to redis.register_function")
+    elseif not is_text(value) then
+      refuse(key .. " argument given to redis.register_function must be a string")
+    end
+    given[key] = value
+  end
+  if not given.function_name then
+    refuse("redis.register_function must get a function name argument")
+  elseif not given.callback then
+    refuse("redis.register_function must get a callback argument")
+  end
+  return given
+end
+
+local function register_function(...)
+  local count, name, callback = select("#", ...), ...
+  if not registered then
+    refuse("redis.register_function can only be called on FUNCTION LOAD command")
+  elseif count < 1 or count > 2 then
+    refuse("wrong number of arguments to redis.register_function")
+  end
+  local given = {}
+  if count == 1 then
+    given = named_arguments(name)
+    name, callback = given.function_name, given.callback
+  elseif not is_text(name) then
+    refuse("first argument to redis.register_function must be a string")
+  elseif type(callback) ~= "function" then
+    refuse("second argument to redis.register_function must be a function")
+  end
+  name = tostring(name)
+  if not find(name, "^[%w_]+$") then
+    refuse("Library names can only contain letters, numbers, or underscores(_) and must be at least one character long")
+  elseif registered[name] then
+    refuse("Function already exists in the library")
+  end
+  registered[name] = {callback, given.description and tostring(given.description), given.flags}
+end
+
+-- All that a library sees while it loads.
+local library_globals = setmetatable({redis = protected(setmetatable({
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REDIS_VERSION = version, REDIS_VERSION_NUM = version_number,
+  log = redis.log, register_function = register_function,
+}, strict))}, strict)
+
+-- End a library that loads for longer. It has no pcall, and can't catch the error.
+local function limit_load(seconds)
+  local end_s = clock() + seconds
+  sethook(function()
+    if clock() > end_s then
+      refuse("FUNCTION LOAD timeout")
+    end
+  end, "", 10000)
+end
+
+-- The rows of its functions, or nothing and the mistake.
+local function load_library(chunk)
+  registered = {}
+  visible.__index = library_globals
+  limit_load(0.5)
+  local done, mistake = pcall(chunk)
+  sethook()
+  visible.__index = globals
+  local functions = registered
+  registered = nil
+  if done then
+    return functions, nil
+  end
+  mistake = type(mistake) == "table" and mistake.err or "ERR " .. tostring(mistake)
+  return nil, type(mistake) == "string" and mistake or "ERR unknown error"
+end
+
+-- ---- One script or function ----
+
+local script, source -- that runs, and what its code is called
+
+-- A call that ends the script has taken its place, so nothing tells from which line it came.
+-- That of "end" does not count, unless it is the only one.
+local function only_line()
+  local info, found = getinfo(script, "SL"), nil
+  for line in next, info.activelines or {} do
+    if line ~= info.lastlinedefined then
+      if found then
+        return nil
+      end
+      found = line
+    end
+  end
+  return found or info.activelines and info.lastlinedefined, sub(source, 2)
+end
+
+for i, call in ipairs(library_functions) do
+  library_functions[i] = hidden(call)
+end
+local libraries, reset_libraries, functions = load_libraries(
+  getinfo, only_line, shown, protected({}), unpack(library_functions)
+)
+for name, library in pairs(libraries) do
+  globals[name] = protected(library)
+end
+for name, own in pairs(functions) do
+  globals[name] = own
+end
+
+-- The error as a table that says where in the script it has happened.
+local function explain(mistake)
+  if type(mistake) ~= "table" then
+    mistake = {err = "ERR " .. tostring(mistake)}
+  end
+  local level = 2
+  local frame = getinfo(level, "Sl")
+  while frame and frame.source ~= source do
+    level = level + 1
+    frame = getinfo(level, "Sl")
+  end
+  return {err = mistake.err, line = frame and frame.currentline or only_line()}
+end
+
+local function run(chunk, name, is_function, keys, arguments, resp)
+  local call = chunk
+  if is_function then
+    function call()
+      return chunk(keys, arguments)
+    end
+  else
+    globals.KEYS, globals.ARGV = keys, arguments
+  end
+  script, source = chunk, is_function and "@user_function" or "@user_script"
+  protocol = 2
+  reset_libraries()
+  local done, value = xpcall(call, explain)
+  globals.KEYS, globals.ARGV, script = nil, nil, nil
+  if done then
+    return encode(value, resp, 100)
+  end
+  if type(value) ~= "table" then -- no memory was left to explain it
+    value = {err = "ERR " .. tostring(value)}
+  end
+  local text = type(value.err) == "string" and value.err or "ERR unknown error"
+  text = text .. " script: " .. name
+  if value.line then
+    text = text .. ", on " .. source .. ":" .. value.line .. "."
+  end
+  return "-" .. line(text) .. "\r\n"
+end
+
+return compile, run, load_library
