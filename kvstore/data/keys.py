@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.expire_options import ExpireOptions
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import Chance
 from kvstore.data.engine.scan_options import parse_cursor, parse_scan_options
@@ -15,7 +15,6 @@ from kvstore.data.engine.value_types import Value, type_of
 from kvstore.data.object_encoding import encoding_of
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
-    Expiry,
     parse_database,
     parse_expiry,
     parse_int,
@@ -477,31 +476,6 @@ def _deadline_unix_ms(keys: Keyspace, key: bytes) -> int:
     if _left_ms(keys, key) < 0:
         return _left_ms(keys, key)
     return (keys.deadline_ms(key) or 0) + keys.moment.clock_offset_ms
-
-
-@dataclass(frozen=True, slots=True)
-class ExpireOptions:
-    """When EXPIRE or one of its kin lets a key expire, and on which conditions.
-
-    A key without a deadline counts as one that expires later than any other: GT leaves it alone, LT
-    changes it.
-    """
-
-    expiry: Expiry
-    if_none: bool = False  # NX: only if the key has no deadline
-    if_some: bool = False  # XX: only if it has one
-    if_later: bool = False  # GT: only if the new deadline is later
-    if_earlier: bool = False  # LT: only if it is earlier
-
-    def allow(self, present_ms: int | None, deadline_ms: int) -> bool:
-        """Whether ``deadline_ms`` may replace the present deadline; None: the key has none."""
-        if present_ms is None:
-            return not (self.if_some or self.if_later)
-        return not (
-            self.if_none
-            or (self.if_later and deadline_ms <= present_ms)
-            or (self.if_earlier and deadline_ms >= present_ms)
-        )
 
 
 def parse_expire(argv: Argv) -> ExpireOptions:

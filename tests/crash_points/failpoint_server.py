@@ -43,11 +43,11 @@ from raft.apply.applier import Applier  # noqa: E402
 from raft.core.consensus import RaftCore  # noqa: E402
 from raft.core.messages import AppendEntries, Message  # noqa: E402
 from raft.core.ready import Role  # noqa: E402
-from raft.driver import snapshots
+from raft.driver import snapshots  # noqa: E402
 from raft.driver.driver import Driver  # noqa: E402
 from raft.driver.log_writer import LogWriter  # noqa: E402
 from raft.requests.pending_writes import Writes  # noqa: E402
-from raft.storage import wal
+from raft.storage import wal  # noqa: E402
 from raft.storage.disk import Disk, system_disk  # noqa: E402
 from raft.storage.wal_format import SECTOR_BYTES  # noqa: E402
 from raft.transport.links import PeerLink  # noqa: E402

@@ -10,12 +10,12 @@ from kvstore.data.basic_types.strings import add_decimals
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.command_declaration import Commands
 from kvstore.data.engine.execution_context import Deadline
+from kvstore.data.engine.expire_options import ExpireOptions
 from kvstore.data.engine.expiring_fields import ExpiringFields
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import ranks_to_read
 from kvstore.data.engine.scan_options import check_cursor, parse_scan_options, scan_names
 from kvstore.data.engine.value_types import HASH
-from kvstore.data.keys import ExpireOptions
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     EXPIRY_OPTIONS,
