@@ -1,9 +1,10 @@
-"""Starts, watches, changes and stops clusters. It operates those on several hosts too.
+"""The command line that starts, monitors, changes and stops clusters, local or remote.
 
     python cluster_manager.py --action start     # three nodes on ports 6379 to 6381
     python cluster_manager.py --action status
 
-This file is the command line. ``ClusterManager`` does the work (``kvstore/manager/manager.py``); with
+This file is the command line. ``ClusterManager`` does the work (``kvstore/manager/manager.py``);
+with
 ``--endpoints`` it is ``ClusterOperator``, which needs the nodes' client ports only.
 """
 
@@ -60,7 +61,7 @@ EXIT_INTERRUPTED: Final = 128 + signal.SIGINT
 
 
 def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT) -> int:
-    """Do what the command line says; the exit status."""
+    """Run the command line; returns the exit status."""
     open_standard_streams()
     # The nodes outlive this program. Python would warn about that with -X dev.
     warnings.filterwarnings("ignore", "subprocess [0-9]+ is still running", ResourceWarning)
@@ -115,7 +116,7 @@ def _explained(error: Exception, data_dir: Path) -> str:
 
 
 def _manage(manager: ClusterManager, options: argparse.Namespace) -> int:
-    """Actions on the processes and files of this host; the others are passed on."""
+    """Run an action on this host's processes and files, or pass it to ``_run_remote_action``."""
     report, progress = _say, _progress()
     if options.action == "start":
         manager.start(report, progress)
@@ -154,7 +155,7 @@ def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:
 
 
 def _restore_beside(operator: ClusterOperator, options: argparse.Namespace) -> None:
-    """The restores that leave the cluster running: of single keys, or to a file."""
+    """Run a restore that leaves the cluster running: of single keys, or to a file."""
     report, progress = _say, _progress()
     places = _places(options) or operator.restore_places or [options.data_dir]
     if options.keys:
@@ -166,7 +167,7 @@ def _restore_beside(operator: ClusterOperator, options: argparse.Namespace) -> N
 
 
 def _places(options: argparse.Namespace) -> list[Path]:
-    """The directories that --from names for a restore to a moment."""
+    """The directories that --from names for a point-in-time restore."""
     return [Path(place) for place in (getattr(options, "from") or "").split(",") if place]
 
 
@@ -184,7 +185,7 @@ def _make_certificates(options: argparse.Namespace) -> int:
 
 
 def _operate(operator: ClusterOperator, options: argparse.Namespace) -> int:
-    """Actions that need no more than the client ports."""
+    """Run an action that needs only the nodes' client ports."""
     report, progress = _say, _progress()
     if options.action == "status":
         status = operator.await_ready(progress=progress) if options.wait else None
@@ -270,7 +271,7 @@ def _monitor(operator: ClusterOperator) -> None:
 
 
 def _show(status: ClusterStatus, options: argparse.Namespace) -> int:
-    """Print the status; the exit status that goes with it."""
+    """Print the status; returns the matching exit status."""
     if options.json:
         print_text(json.dumps({**asdict(status), "degraded": status.degraded}, indent=2))
     else:
@@ -290,7 +291,7 @@ def _console() -> Console:
 
 
 def _say(text: str) -> None:
-    """Print a line. If that is not possible any more, the work goes on without it."""
+    """Print a line. If output fails, the work continues without it."""
     try:
         print_text(text)
     except OSError as error:  # a pipe that nobody reads, a full disk, a terminal that is gone
@@ -305,7 +306,7 @@ _say_aside = steady(print_error)
 
 
 def _progress() -> Report:
-    """Prints what a start waits for, each time that changes. On stderr, and on a terminal only."""
+    """A callback that prints progress when it changes: on stderr, and on a terminal only."""
     said = ""
 
     def progress(text: str) -> None:
@@ -365,7 +366,7 @@ Change its nodes:
   add       --node-id NAME [--learner | --witness]: start one more node on the next free port.
             Returns when it votes, or for a learner when it has all data. If that fails, the node
             is removed again.
-  remove    --node-id NAME: remove a node for good. Its process ends. On this machine its data
+  remove    --node-id NAME: remove a node permanently. Its process exits. On this machine its data
             directory is renamed, not deleted.
   replace   --node-id NAME: after a node's disk or machine is lost, start a new node of the same
             name on this machine.
@@ -433,7 +434,7 @@ Exit status:
 def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str] | None]:
     """The options, and the flags for the servers: what follows ``--``, or None without it.
 
-    Wrong arguments end the program with exit status 2.
+    Invalid arguments exit with status 2.
     """
     words = list(argv)
     split = words.index("--") if "--" in words else len(words)
@@ -468,7 +469,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _add_places(parser: argparse.ArgumentParser) -> None:
-    """Which cluster is meant."""
+    """Add the options that select the cluster."""
     add = parser.add_argument_group("Which cluster").add_argument
     before = "as when the cluster was created, else"
     count = f"Number of nodes. (default: {before} {NODES_DEFAULT})"
@@ -557,7 +558,7 @@ def _seconds(text: str) -> float:
 
 
 def _hosts(text: str) -> list[str]:
-    """What a certificate can be for: another text would give one that no client believes."""
+    """Parse host names or IP addresses. Anything else would give a certificate that fails."""
     hosts = [host.strip() for host in text.split(",")]
     for host in hosts:
         if not re.fullmatch(r"(\*\.)?\w[\w.-]*", host, re.ASCII):
@@ -571,7 +572,7 @@ def _hosts(text: str) -> list[str]:
 
 
 def _endpoints(text: str) -> tuple[Address, ...]:
-    """The addresses, which may be URLs as ``rediss://HOST:PORT``; what these say of the login holds."""
+    """Parse addresses or URLs such as ``rediss://HOST:PORT``, and adopt the URLs' login."""
     try:
         addresses, login = parse_addresses(text.split(","), current_login())
     except ValueError as error:
@@ -583,7 +584,7 @@ def _endpoints(text: str) -> tuple[Address, ...]:
 def _check_options(
     parser: argparse.ArgumentParser, options: argparse.Namespace, server_args: Sequence[str]
 ) -> None:
-    """End the program if an option does not go with the action, or one that it needs is missing."""
+    """Exit if an option does not go with the action, or a required one is missing."""
     fitting = _OPTIONS.get(options.action, {})
     for name in sorted({name for options_of in _OPTIONS.values() for name in options_of}):
         given = bool(getattr(options, name.lower().removeprefix("--").replace("-", "_")))

@@ -4,11 +4,14 @@
     python example_client.py --demo interactive
     python example_client.py --load users.jsonl
 
-A demonstration checks what it claims: if a claim does not hold, the program ends with exit status
+A demonstration checks what it claims: if a claim does not hold, the program exits with status 1. It
+uses its own keys and removes them. Only the failover demonstration kills a node, and for that it
+starts its own cluster.
 1. It uses keys of its own and removes them. Only the failover demonstration kills a node, and for
 that it starts a cluster of its own.
 
-The prompt is in ``kvstore/client/prompt.py``, the loader in ``kvstore/client/loader.py``, the client library in
+The prompt is in ``kvstore/client/prompt.py``, the loader in ``kvstore/client/loader.py``, the
+client library in
 ``kvstore/client/client.py``.
 """
 
@@ -48,7 +51,7 @@ __all__ = ["KVStoreClient", "main"]
 CALL_TIMEOUT_S: Final = 10.0
 LOAD_TIMEOUT_S: Final = 30.0  # enough for a failover by time-out (5-8 s) in the middle of a batch
 SETTLE_TIMEOUT_S: Final = 30.0  # for the secondaries to catch up, or to elect a primary
-EXIT_INTERRUPTED: Final = 130  # as shells say it
+EXIT_INTERRUPTED: Final = 130  # by shell convention
 START_HINT: Final = (
     "Start a cluster first: python cluster_manager.py --action start (installed with pip: "
     "kv-cluster --action start)"
@@ -124,7 +127,7 @@ def wait_until(holds: Callable[[], bool], timeout_s: float) -> bool:
 
 @contextmanager
 def own_keys(client: KVStoreClient) -> Iterator[str]:
-    """A prefix for keys that no other program uses. They are removed in the end."""
+    """A unique key prefix. Its keys are deleted afterwards."""
     prefix = f"demo:{secrets.token_hex(4)}:"
     try:
         yield prefix
@@ -273,7 +276,7 @@ def demo_concurrent(client: KVStoreClient) -> None:
 
 
 def _deposit(client: KVStoreClient, account: str) -> int:
-    """Add 1 to the balance; how often another thread wrote between our reading and our writing."""
+    """Add 1 to the balance; returns how often CAS lost against another thread."""
     clashes = 0
     while True:
         found = client.gets(account)
@@ -402,7 +405,7 @@ def run_demos(client: KVStoreClient, names: Sequence[str]) -> None:
 
 
 def _check_that_one_answers(client: KVStoreClient) -> None:
-    """At a prompt nobody wants to learn that after each command. Raises NoPrimaryError."""
+    """Raise NoPrimaryError if no node answers, before the prompt fails on every command."""
     why = ""
     for node in client.nodes:
         try:
@@ -492,7 +495,7 @@ def _tolerate_any_text() -> None:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors=errors)
     if isinstance(sys.stdin, io.TextIOWrapper) and sys.stdin.encoding.lower() == "utf-8":
-        # With the mark of an editor on Windows.
+        # Skip the byte order mark of Windows editors.
         sys.stdin.reconfigure(encoding="utf-8-sig", errors="surrogateescape")
 
 

@@ -1,15 +1,17 @@
-"""Who is who on a node.
+"""Authenticates the clients of a node, and checks their permissions.
 
-Rule 1: a client that has not said a name is the user ``default``, if that user needs no password and
-the client is on the node's own host or has shown a certificate. Otherwise it is nobody yet. So a node
-without passwords serves no strangers. While passwords are introduced, ``--access-optional`` lets
-everybody in, and the log names the hosts from which they come.
-Rule 2: users are part of the state (``kvstore/access/users.py``). ``--password-file`` adds passwords for the
-user ``default`` on this node alone. The file is read again when it changes. Its first line is the
-password that the tools of this host use; the others are accepted too, while clients change over.
-Rule 3: whoever guesses waits: see ``Guesses``.
-Rule 4: where users have passwords, a nobody may ask what Redis Sentinel's clients ask, and no more: most
-programs know a password for the data alone. ``--sentinel-auth yes`` forbids that too.
+Rule 1: a client that has not authenticated is the user ``default``, if that user needs no password
+and the client is on the node's host or has shown a certificate. Otherwise it is unauthenticated. So
+a node without passwords serves no remote clients. While passwords are being introduced,
+``--access-optional`` admits everybody, and the log names the hosts that they come from.
+Rule 2: users are part of the replicated state (``kvstore/access/users.py``). ``--password-file``
+adds passwords for the user ``default`` on this node alone. The file is read again when it changes.
+Its first line is the password that this host's tools use; the others are accepted too, while
+clients change over.
+Rule 3: password guessing is throttled: see ``AuthThrottle``.
+Rule 4: where users have passwords, an unauthenticated client may send Redis Sentinel's queries, and
+nothing else: most applications have a password only for the data. ``--sentinel-auth yes`` forbids
+that too.
 """
 
 from __future__ import annotations
@@ -53,14 +55,14 @@ from kvstore.state.store import USER
 log = logging.getLogger(__name__)
 
 DENIALS_MAX: Final = 128  # that ACL LOG shows, as in Redis
-DENIAL_REPEATS_S: Final = 60.0  # within this time the same denial only counts once more
+DENIAL_REPEATS_S: Final = 60.0  # within this time a repeated denial only increments its count
 GUESSES_FREE: Final = 5
 GUESS_PAUSE_S: Final = 1.0
 GUESS_WAIT_S_MAX: Final = 5.0
 ADDRESSES_MAX: Final = 10_000
 
-# What a nobody may send: the questions to a Sentinel, and what libraries send around them. Of messages
-# it hears those about the nodes alone.
+# The permissions of an unauthenticated client: Sentinel queries, and what libraries send around
+# them. It may subscribe only to the channels about nodes.
 ASKER: Final = with_rules(
     new_user("nobody"),
     (
@@ -87,7 +89,7 @@ def is_loopback(host: str) -> bool:
 
 
 class Link(Protocol):
-    """The connection to a client: see ``kvstore/service/client_socket.py``."""
+    """The part of ``ClientSocket`` used here: see ``kvstore/service/client_socket.py``."""
 
     address: str
 
@@ -100,7 +102,7 @@ class Link(Protocol):
 
 
 class Visitor(Protocol):
-    """A client, as far as it matters here: see ``kvstore/service/client.py``."""
+    """The part of a client used here: see ``kvstore/service/client.py``."""
 
     user: User | None
     is_leaving: bool  # it gets the reply to its last request, and no other
@@ -117,7 +119,7 @@ class Visitor(Protocol):
 
 @dataclass
 class DenialRecord:
-    """A row of ACL LOG."""
+    """An entry of ACL LOG."""
 
     reason: str
     context: str  # "multi" within a transaction
@@ -132,30 +134,30 @@ class DenialRecord:
 class _Guesser:
     count: int = 0  # of wrong passwords
     last: deque[str] = field(default_factory=lambda: deque(maxlen=GUESSES_FREE))  # hashes of these
-    next_s: float = 0.0  # when another password may be looked at
+    next_s: float = 0.0  # when the next password may be checked
 
 
 class Guesses:
-    """Wrong passwords, for each user and the address from which they came.
+    """Throttles password guessing, for each pair of user and client address.
 
-    After GUESSES_FREE of them, one password is looked at each GUESS_PAUSE_S. A right one has to wait
-    for its turn too: if it were answered at once, a guesser would not have to wait for the answer no.
-    Clients at other addresses and other users wait for nothing.
+    After AUTH_FAILURES_FREE wrong passwords, one password is checked every
+    AUTH_THROTTLE_INTERVAL_S. A correct one waits too: if it were answered at once, an attacker
+    would not have to wait for a refusal. Other addresses and other users are not delayed.
 
-    The last wrong passwords are no guesses when they come again. So a program that was left with an
-    old password, and tries it all day, holds up nobody.
+    Repeats of the last wrong passwords are not throttled. So an application that retries an old
+    password all day delays nobody.
 
     The caller holds a lock.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        # By host and user, the latest at the end. Names that do not exist count as one, "": so nobody
-        # can make up names until the others are forgotten.
+        # By host and user, the latest last. Unknown names all count as "", so that invented names
+        # can't evict the others.
         self._guessers: OrderedDict[tuple[str, str], _Guesser] = OrderedDict()
 
     def take_turn(self, whose: tuple[str, str], guess: str) -> float:
-        """In how many seconds this password may be looked at.
+        """Reserve an attempt; returns the seconds until this password may be checked.
 
         Raises WrongPasswordError if too many wait already.
         """
@@ -183,12 +185,12 @@ class Guesses:
         return guesser.count
 
     def forget(self, whose: tuple[str, str]) -> None:
-        """This user has logged in from there."""
+        """Forget the failures after a successful login."""
         self._guessers.pop(whose, None)
 
 
 class Access:
-    """The users as this node knows them now, and what was refused here."""
+    """A node's users, logins, permission checks and ACL LOG."""
 
     def __init__(self, machine: StoreMachine, settings: Settings) -> None:
         """Read the password file. Raises PasswordFileError."""
@@ -201,10 +203,10 @@ class Access:
         self._peer_port = settings.advertise_peer_port
         self._file_hashes: tuple[str, ...] = ()
         self.denials: deque[DenialRecord] = deque(maxlen=DENIALS_MAX)  # the newest last
-        # Held while clients learn which user they are, so that none misses a change. Lock order:
+        # Held while clients are assigned their users, so that none misses a change. Lock order:
         # this one, then the store's.
         self._lock = threading.Lock()
-        # By name, and what they were made of: their texts, and the file's hashes.
+        # Parsed users by name, each with its source: the stored text, and the file's hashes.
         self._users: dict[str, tuple[tuple[bytes | None, tuple[str, ...]], User]] = {}
         self._guesses = Guesses()
         self.read_file()
@@ -212,7 +214,7 @@ class Access:
     # ---- Users ----
 
     def read_file(self) -> bool:
-        """Read the password file if it has changed. False: it has not. Raises PasswordFileError."""
+        """Read the password file; returns whether it has changed. Raises PasswordFileError."""
         if self._password_file is None:
             return False
         # Nobody sees blanks at the end of a line, so the password counts without them too.
@@ -225,7 +227,6 @@ class Access:
         return True
 
     def find(self, name: str) -> User | None:
-        """The user of this name."""
         with self._machine.lock:
             text = self._machine.store.system_text(USER + name.encode("utf-8", "surrogateescape"))
         hashes = self._file_hashes
@@ -244,12 +245,12 @@ class Access:
         return user
 
     def _parse_ahead(self, names: Iterable[str]) -> None:
-        """Fill the cache of ``find``, so that no large user is parsed under the lock of all logins."""
+        """Fill the cache of ``find_user``, so that no large user is parsed under the login lock."""
         for name in names:
             self.find(name)
 
     def log_in_as_default(self, client: Visitor) -> None:
-        """Let a client that has shown no password yet be ``default``, if that needs none."""
+        """Log a new client in as ``default``, if that user needs no password."""
         self._parse_ahead([DEFAULT_USER])
         with self._lock:
             user = self.find(DEFAULT_USER)
@@ -261,23 +262,23 @@ class Access:
             )
 
     def _note_host(self, client: Visitor, how: str) -> None:
-        """Each host is in the log once, and once more if it gets in without a login."""
+        """Log each client host once, and once more if it gets in without a login."""
         if (client.link.host, how) not in self._hosts and len(self._hosts) < ADDRESSES_MAX:
             self._hosts.add((client.link.host, how))
             log.info("clients come from host=%s%s", client.link.host, how)
 
     def log_in(self, client: Visitor, name: bytes, password: bytes) -> None:
-        """Let a client be this user. Raises WrongPasswordError. May wait."""
+        """Authenticate a client as this user. Raises WrongPasswordError. May block."""
         pause_s = self._try_to_log_in(client, name, password)
         if pause_s:
             if not client.link.rest(pause_s):
-                raise WrongPasswordError  # unchecked, or to hang up would shorten the wait
+                raise WrongPasswordError  # unchecked, or hanging up would shorten the wait
             self._try_to_log_in(client, name, password, has_waited=True)
 
     def _try_to_log_in(
         self, client: Visitor, name: bytes, password: bytes, *, has_waited: bool = False
     ) -> float:
-        """0, or how many seconds to wait before the password is looked at. Raises WrongPasswordError."""
+        """Returns 0 on success, or the seconds to wait first. Raises WrongPasswordError."""
         guess = hash_password(name + b" " + password)
         self._parse_ahead([whole_text(name)])
         with self._lock:
@@ -302,9 +303,10 @@ class Access:
         raise WrongPasswordError
 
     def users_changed(self, clients: Sequence[Visitor]) -> None:
-        """Let these clients be what their users are now.
+        """Refresh the clients' users after an ACL change.
 
-        A client is cut off if its user is gone, or may not listen to what the client listens to.
+        A client is disconnected if its user is gone, or may no longer use the client's
+        subscriptions.
         """
         self._parse_ahead({user.name for client in clients if (user := client.user) is not None})
         with self._lock:
@@ -312,7 +314,7 @@ class Access:
                 if client.user is None:
                     continue
                 client.user = self.find(client.user.name)
-                # Whoever deletes its own user gets the answer.
+                # A client that deletes its own user still gets the reply.
                 if client.user is None and not client.is_leaving:
                     client.link.cut_off()
         # Outside the lock, because this compiles the users' channel patterns.
@@ -321,38 +323,38 @@ class Access:
                 self.check_listener(client)
 
     def check_listener(self, client: Visitor) -> None:
-        """Cut a client off if it hears what it may not hear.
+        """Disconnect a client that has a subscription without the permission for it.
 
-        Called when its user has changed, and when it has begun to listen. So it does not matter which
-        of the two happens first.
+        Called when its user changes, and when it subscribes, so the order of the two does not
+        matter.
         """
         if not client.may_all and any(
             self.refusal(client, lookup(argv), argv) for argv in client.listening_requests()
         ):
-            log.info("a client may no longer listen from=%s", client.link.address)
+            log.info("closed a subscriber that lost its permission from=%s", client.link.address)
             client.link.cut_off()
 
     # ---- Requests ----
 
     @property
     def _has_password(self) -> bool:
-        """Whether clients have to log in. If not, nobody is served who is not admitted."""
+        """Whether clients have to log in. If not, only local or certified clients are served."""
         default = self.find(DEFAULT_USER)
         return default is None or not default.is_on or default.needs_password
 
     @property
     def answers_nobody(self) -> bool:
-        """Whether a client that is no user yet may ask where the master is."""
+        """Whether an unauthenticated client may ask where the master is."""
         return self._has_password and not self._hides_master
 
     def why_nobody(self, text: str = "Authentication required.") -> AccessError:
-        """The error for a client that is no user yet; ``text`` if it needs a password."""
+        """The error for an unauthenticated client; ``text`` if it needs a password."""
         error = AccessError(text) if self._has_password else StrangerError(_STRANGER)
         error.peer_port = self._peer_port
         return error
 
     def refusal(self, client: Visitor, command: Command, argv: Argv) -> KVError | None:
-        """Why this client may not send this request; None if it may."""
+        """The error if the client may not send this request; None if it may."""
         if "no_auth" in command.flags:
             return None
         user = client.user
@@ -377,7 +379,7 @@ class Access:
         return ForbiddenError(text, denial.reason, denial.object)
 
     def note_refusal(self, client: Visitor, error: ForbiddenError) -> None:
-        """A client is about to get this error: remember it for the operator."""
+        """Record in ACL LOG and in the log that a client gets this error."""
         name = client.user.name if client.user is not None else ""
         if self._note(client, error.reason, error.what, name):
             log.warning(
@@ -385,7 +387,7 @@ class Access:
             )
 
     def _note(self, client: Visitor, reason: str, what: str, user: str) -> bool:
-        """Remember a denial; False if it is one of those that come again and again."""
+        """Add a denial to ACL LOG; returns False if it repeats a recent one."""
         now_s, context = time.monotonic(), "toplevel" if client.queue is None else "multi"
         for record in self.denials.copy():  # other threads add to them
             known = record.reason, record.context, record.object, record.user

@@ -88,7 +88,7 @@ _MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")
 
 
 def parse_rule(word: bytes) -> str | None:
-    """The rule in a word that begins with + or -; None if it is about a module.
+    """Parse an argument that begins with + or - into a rule; None if it is about a module.
 
     Raises BadRequestError.
     """

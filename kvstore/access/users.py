@@ -1,17 +1,20 @@
-"""Users, and what each may do. These are Redis' access control lists (ACL).
+"""ACL users and their permissions, as in Redis' access control lists.
 
-A ``User`` is a value, made of rules such as ``on >secret ~cached:* +@read -keys``. Its ``text`` says
-the same in one order of its own, with hashes in place of passwords. The log and the state hold its
-``stored_text``, which means the same to nodes of all versions (``kvstore/access/stored_rules.py``).
+A ``User`` is an immutable value, built from rules such as ``on >secret ~cached:* +@read -keys``.
+Its ``text`` has the same rules in canonical order, with hashes in place of passwords. The log and
+the state hold its ``stored_text``, which means the same to nodes of all versions
+(``kvstore/access/stored_rules.py``).
 
 Rule 1: what no rule allows is forbidden.
-Rule 2: among the rules for commands the last one that speaks of a command decides.
-Rule 3: a user may do what one of its *selectors* allows alone, as ``(%R~config:* +get)``, besides what it
+Rule 2: the last command rule that covers a command decides.
+Rule 3: a user may do what one of its *selectors* allows alone, as ``(%R~config:* +get)``, besides
+what it
 may do by its other rules.
 Rule 4: one key pattern must grant all that a command does with a key. Two patterns do not add up.
 
-Pure. ``kvstore/access/command_rules.py`` has the rules for commands. ``kvstore/access/access_control.py`` knows who
-is who on a node, ``kvstore/handlers/acl_commands.py`` has the commands.
+Pure. ``kvstore/access/command_rules.py`` has the rules for commands,
+``kvstore/access/access_control.py`` authenticates clients, and ``kvstore/handlers/acl_commands.py``
+has the commands.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ USER_BYTES_MAX: Final = 64 * 1024  # of a user's text
 
 
 class Denial(NamedTuple):
-    """Why a user may not do something, in the words of ACL LOG."""
+    """Why a request is denied, in the terms of ACL LOG."""
 
     reason: Literal["command", "key", "channel"]
     object: str
@@ -70,10 +73,10 @@ def key_flags(command: Command, argv: Argv) -> tuple[str, str]:
 
 
 def _uses_of(command: Command, argv: Argv) -> list[str]:
-    """How the request uses its first key, and each other one: "R", "W" or "RW".
+    """The access that a request needs to its first key, and to the others: "R", "W" or "RW".
 
-    It is "" if the request asks only whether a key is there, or how large it is. Whoever may use the key
-    in any way may know that.
+    It is "" if the request asks only whether a key exists, or how large it is. Any access to the
+    key allows that.
     """
     return [
         "R" * ("access" in flags) + "W" * flags.endswith(_CHANGES)
@@ -92,35 +95,35 @@ def _channels_of(command: Command, argv: Argv) -> Sequence[bytes]:
 
 @dataclass(frozen=True)
 class User:
-    """What a user may do. Made by ``new_user`` and ``with_rules``, or from a ``stored_text``."""
+    """An ACL user. Made by ``new_user`` and ``with_rules``, or from a ``stored_text``."""
 
     name: str
     is_on: bool = False
     needs_password: bool = True
     passwords: tuple[str, ...] = ()  # their SHA-256, in hexadecimal
-    keys: tuple[tuple[str, bytes], ...] = ()  # uses ("R", "W", "RW") and pattern
+    keys: tuple[tuple[str, bytes], ...] = ()  # access ("R", "W", "RW") and pattern
     channels: tuple[bytes, ...] = ()  # patterns
     command_rules: tuple[str, ...] = ("-@all",)
     selectors: tuple[User, ...] = ()  # nameless, and of each only the last three fields count
 
-    # ---- Who it is ----
+    # ---- Authentication ----
 
     def has_password(self, password: bytes) -> bool:
-        """Whether this is one of the passwords. It takes as long for a wrong one."""
+        """Whether this is one of the user's passwords. The comparison takes constant time."""
         given = hash_password(password)
         return any([hmac.compare_digest(given, known) for known in self.passwords])  # noqa: C419
 
-    # ---- What it may do ----
+    # ---- Permissions ----
 
     @cached_property
     def may_all(self) -> bool:
-        """Whether no request needs a look at the rules."""
+        """Whether the user may do everything, so that no request needs a check."""
         return (
             self.command_rules == ("+@all",) and ("RW", b"*") in self.keys and b"*" in self.channels
         )
 
     def denial(self, command: Command, argv: Argv) -> Denial | None:
-        """Why it may not send this request, which has passed ``kvstore.commands.dispatch.check``; None if it may."""
+        """Why the user may not send this validated request; None if it is allowed."""
         if command.name == "SESSION" and argv[1].upper() == b"DO":
             argv = registry.acting(argv)
             command = registry.lookup(argv)
@@ -155,14 +158,14 @@ class User:
             return None
         needed, needed_of_others = _uses_of(command, argv)
         for at, name in enumerate(names):
-            # To look at a longer name would take long, and no key can have it.
+            # Matching a longer name would be slow, and no key can have it.
             if len(name) > KEY_BYTES_MAX or not self._may_use(name, needed):
                 return Denial("key", printable(name), at)
             needed = needed_of_others
         return self._pattern_denial(command, argv)
 
     def _pattern_denial(self, command: Command, argv: Argv) -> Denial | None:
-        """What a user who may not read all keys can't do: SORT by others, or get them."""
+        """Deny SORT's GET, and BY with a pattern, to a user who may not read all keys."""
         if command.name in ("SORT", "SORT_RO") and not self._may_read_all:
             for word, rest in sort_options(argv):
                 if word == b"GET" or (word == b"BY" and b"*" in b"".join(rest)):
@@ -174,7 +177,7 @@ class User:
         return any("R" in uses and pattern == b"*" for uses, pattern in self.keys)
 
     def may_follow(self, key: bytes) -> bool:
-        """Whether FOLLOW may tell it what this key holds."""
+        """Whether FOLLOW may send this key's value to the user."""
         return any(
             "follow" in each._allowed_commands and each._may_use(key, "R")
             for each in (self, *self.selectors)
@@ -185,7 +188,7 @@ class User:
 
     @cached_property
     def _key_matchers(self) -> Mapping[str, Sequence[Matcher]]:
-        """For each result of ``_uses_of``, the patterns that grant all of it."""
+        """For each result of ``_required_key_access``, the patterns that grant all of it."""
         compiled = [(uses, compile_glob(pattern)) for uses, pattern in self.keys]
         return {
             needed: [matches for uses, matches in compiled if needed in uses]
@@ -198,7 +201,7 @@ class User:
 
     def _channels_denial(self, command: Command, argv: Argv) -> Denial | None:
         for at, name in enumerate(_channels_of(command, argv)):
-            # A pattern to listen to has to be one of the user's own, letter by letter.
+            # A PSUBSCRIBE pattern has to equal one of the user's patterns literally.
             if command.name == "PSUBSCRIBE":
                 may = name in self.channels
             else:
@@ -207,7 +210,7 @@ class User:
                 return Denial("channel", printable(name), at)
         return None
 
-    # ---- Its text ----
+    # ---- Text form ----
 
     @property
     def level(self) -> int:
@@ -235,12 +238,12 @@ class User:
 
     @property
     def text(self) -> str:
-        """The rules that make this user of a new one. ACL LIST shows them."""
+        """The rules that build this user from a new one, as ACL LIST shows them."""
         return self._text_with(self.rights_text(list))
 
     @property
     def stored_text(self) -> str:
-        """The same for the state. ``from_text`` reads it."""
+        """The user's rules as the state stores them. ``parse_stored_user`` reads them."""
         return self._text_with(self.rights)
 
     def _text_with(self, rights: str) -> str:
@@ -249,7 +252,7 @@ class User:
 
     @cached_property
     def rights(self) -> str:
-        """The part of ``stored_text`` that says what it may do. It has no hashes of passwords."""
+        """The permissions part of ``stored_text``, without password hashes."""
         return self.rights_text(to_stored)
 
     def rights_text(self, convert: Callable[[Sequence[str]], list[str]]) -> str:
@@ -266,7 +269,7 @@ _NEARNESS: Final = ("command", "key", "channel")
 
 
 def _how_near(denial: Denial) -> tuple[bool, int, int]:
-    """The more is allowed before something is denied, the more that one tells."""
+    """Rank denials by how far the check got: the furthest is the most informative."""
     return bool(denial.option), _NEARNESS.index(denial.reason), denial.at
 
 
@@ -281,7 +284,7 @@ NOBODY: Final = User("")  # may do nothing
 
 
 def default_user() -> User:
-    """Whoever connects may do everything, until there is a password."""
+    """The initial ``default`` user: no password, and all permissions."""
     return User(
         DEFAULT_USER,
         is_on=True,
@@ -369,7 +372,7 @@ class _Builder:
         self._channels = dict.fromkeys(user.channels)
         self._command_rules = {rule[1:]: rule for rule in user.command_rules}  # by target
         self._selectors = list(user.selectors)
-        # How much the rules have added to each part of the text. It ends a huge request early.
+        # How much the rules have added to each part of the text, to reject a huge request early.
         self.added_bytes: Counter[str] = Counter()
 
     def build(self) -> User:
@@ -492,12 +495,12 @@ class _Builder:
 
 
 def _limits_databases(word: bytes) -> bool:
-    """Whether a word in lower case is one of Valkey's rules for single databases."""
+    """Whether a lower-case rule is one of Valkey's rules for single databases."""
     return word == b"resetdbs" or word.startswith(b"db=")
 
 
 def _joined(rules: Iterable[bytes]) -> Iterator[bytes]:
-    """The rules, each selector as one. Raises BadRequestError if one has no end."""
+    """The rules, with each selector joined into one. Raises BadRequestError if one is unclosed."""
     words: list[bytes] = []
     for rule in rules:
         if words or (rule[:1] == b"(" and rule[-1:] != b")"):
@@ -512,7 +515,7 @@ def _joined(rules: Iterable[bytes]) -> Iterator[bytes]:
         raise BadRequestError(f"Unmatched parenthesis in acl selector starting at '{start}'.")
 
 
-# What a selector may have, by the first character, beside the words.
+# What a selector may contain: rules with these first characters, and these keywords.
 _SELECTOR_SIGNS: Final = (b"~", b"%", b"&", b"+", b"-")
 _SELECTOR_WORDS: Final = frozenset((*_ALIASES, b"resetkeys", b"resetchannels", b"alldbs"))
 
@@ -525,7 +528,7 @@ def _selector(rule: bytes, *, is_stored: bool) -> User:
         is_known = (
             word[:1] in _SELECTOR_SIGNS or keyword in _SELECTOR_WORDS or _limits_databases(keyword)
         )
-        # As a part of a text, a word that ends like this would end the selector.
+        # In the stored text, a rule that ends with ")" would end the selector.
         if rule[-1:] != b")" or word[-1:] == b")" or not is_known:
             raise BadRequestError("Syntax error")
         builder.apply(word)

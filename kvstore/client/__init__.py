@@ -1,4 +1,4 @@
-"""What do programs import? ``from kvstore.client import KVStoreClient``."""
+"""The Python client library: ``from kvstore.client import KVStoreClient``."""
 
 from kvstore.client.client import DEFAULT_NODES, UNSUITABLE_COMMANDS, KVStoreClient, Versioned
 from kvstore.client.pool import JSONValue

@@ -1,6 +1,7 @@
-"""One request of the client library.
+"""``Call``: the retry state of one request in the client library.
 
-The rules are those of ``kvstore/client/client.py``. No I/O and no lock: a ``Call`` belongs to the thread
+The rules are those of ``kvstore/client/client.py``. No I/O and no lock: a ``Call`` belongs to the
+thread
 that makes it, and a ``SessionHandle`` is shared by all threads of a process.
 """
 
@@ -31,9 +32,9 @@ WITHOUT_END_S: Final = 24 * 3600.0  # no socket can wait for ever
 
 
 class SessionHandle:
-    """A session as its client holds it: the id, and serials for the writes.
+    """The client's side of a session: its id, and the serials for writes.
 
-    Many calls of many threads may be under way in it. The cluster's record of the session is in
+    Calls of many threads may be in flight in it. The cluster's record of the session is in
     ``kvstore/state/sessions.py``.
     """
 
@@ -44,7 +45,7 @@ class SessionHandle:
         self._lowest: dict[object, int] = {}  # by caller: it asks for no serial below this one
 
     def begin(self, caller: object, lowest: int) -> int:
-        """The first serial whose answer the cluster has to keep.
+        """Register a caller; returns the first serial whose reply the cluster must keep.
 
         ``caller`` goes on to ask for ``lowest`` and higher ones; 0: it has no serial yet.
         """
@@ -59,15 +60,15 @@ class SessionHandle:
         return serial
 
     def end(self, caller: object) -> None:
-        """Nobody will ask for the caller's serials again."""
+        """Unregister a caller, whose serials will not be retried."""
         self._lowest.pop(caller, None)
 
 
 class Call:
-    """One request. It decides whether another attempt is safe.
+    """One request, with the state that decides whether a retry is safe.
 
-    A write may be part of a transaction, with another one before or after it. Each has a serial of its
-    own, so none of them is done again.
+    A write may be part of a transaction, with another one before or after it. Each has its own
+    serial, so none is applied twice.
 
     Invariant: once ``open`` is false, ``reply`` is what the caller gets.
     """
@@ -105,7 +106,7 @@ class Call:
 
     @property
     def may_have_changed(self) -> bool:
-        """Whether it may have changed something by now."""
+        """Whether the request may have changed something by now."""
         return self._maybe_done or not (self._reads or self.open)
 
     def enter(self, session: SessionHandle) -> None:
@@ -129,7 +130,7 @@ class Call:
             self.data += _EXEC
 
     def answer(self, reply: Reply) -> None:
-        """Take a node's answer. The call stays open if another attempt is safe and may help."""
+        """Handle a node's reply. The call stays open if a retry is safe and may help."""
         if self.more_replies and isinstance(reply, list):
             reply = reply[self._answer_at]
         self.reply = reply
@@ -149,17 +150,17 @@ class Call:
             self._close()
 
     def lose(self, why: str) -> None:
-        """The request was sent, and no answer will come."""
+        """Handle the loss of the reply to a request that was sent."""
         self.answer(OutcomeUnknownError(f"The answer was lost: {why}"))
 
     def refuse(self, error: KVError) -> None:
-        """No session can be opened. That ends the call if it needs one."""
+        """Fail the call if it needs a session, because none can be opened."""
         if self.in_session:
             self.reply, self.open = error, False
             self._close()
 
     def give_up(self, why: str) -> None:
-        """The time is up."""
+        """Fail the call because its deadline has passed."""
         if not isinstance(self.reply, BusyError):
             self.reply = NoPrimaryError(why)
         self.open = False
@@ -169,8 +170,8 @@ class Call:
         reply = self.reply
         if not self._maybe_done or not isinstance(reply, KVError) or not reply.definite:
             return
-        # The refusal says only that the last attempt was not done. (Under a serial the store itself
-        # knows of the earlier ones, so its own errors are true of all.)
+        # The refusal says only that the last attempt was not applied. (Under a serial the store
+        # knows of the earlier ones, so its own errors hold for all.)
         if not (self.in_session and isinstance(reply, MismatchError | BadRequestError)):
             told = f"An earlier attempt may have been done. The last one was not: {reply}"
             self.reply = OutcomeUnknownError(told)
@@ -215,20 +216,17 @@ def _wait_s(argv: list[bytes]) -> float:
 
 
 def _nature(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
-    """Whether the request changes nothing; needs a session; may be sent again in any case.
-
-    Then, for how many seconds it may wait for an element.
-    """
+    """Classify a request: (changes nothing, needs a session, always retryable, seconds it blocks)."""
     try:
         command = lookup(argv)
     except BadRequestError:
         # It is wrong, or a command of a newer server. The server will say; assume nothing.
         return False, False, False, 0.0
-    # If a session is opened twice, nobody uses the other one, and it ends by itself.
-    # A message is not stored, but all who listen would hear it twice.
+    # If a session is opened twice, the unused one expires by itself. A published message is not
+    # stored, but subscribers would get it twice.
     changes = command.flags & {"write", "admin", "script", "primary"}
     reads = not (changes or has_write_subcommand(command, argv)) or argv == OPEN_SESSION
-    # An element that this client has waited for, and not read, goes back.
+    # An element that this client has blocked for, and not read, is requeued.
     wait_s = _wait_s(argv) if "blocking" in command.flags else 0.0
     reads |= wait_s > 0
     in_session = "write" in command.flags and command.name != "SESSION" and not reads

@@ -1,32 +1,32 @@
-"""``KVStoreClient``: a cluster as one store, through failovers.
+"""``KVStoreClient``: uses a cluster as one store, across failovers.
 
-Rule 1: every write has a serial of its own in a client session (thesis 6.3). So it is done once,
-however often it is sent, and each answer to it is the first one.
-Rule 2: that makes it safe to send any request again, elsewhere and after a pause, until it is
+Rule 1: every write has its own serial in a client session (thesis 6.3). So it is applied exactly
+once, however often it is sent, and every reply to it is the first one.
+Rule 2: that makes it safe to retry any request, on another node and after a backoff, until it is
 answered or ``timeout_s`` has passed. It makes no difference whether the request was refused (no
-connection, MOVED, CLUSTERDOWN, BUSY) or may have been done (the connection broke after it was sent,
-or the node said UNKNOWN).
-Rule 3: once an attempt may have been done, only an answer of the store itself is definite. If none
-comes in time, the caller gets ``OutcomeUnknownError`` and can look.
-Rule 4: a client belongs to one cluster, that of the first node that answered. It passes over a node
-of another cluster, which may have got the address of a dead node. But if that other cluster has a
+connection, MOVED, CLUSTERDOWN, BUSY) or may have been applied (the connection broke after it was
+sent, or the node said UNKNOWN).
+Rule 3: once an attempt may have been applied, only a reply of the store itself is definite. If none
+comes in time, the caller gets ``OutcomeUnknownError`` and can check.
+Rule 4: a client belongs to one cluster, that of the first node that answered. It skips a node of
+another cluster, which may have got the address of a dead node. But if that other cluster has a
 primary, and members at more than half of the addresses where ours had its voters, ours can't have a
-majority there any more: it was restored, or founded anew. Then the client goes on with the new
-cluster, in a new session. The outcome of a write that was under way is unknown.
-Rule 5: each process has its own connections and its own session. A forked child leaves those of its
-parent alone.
-Rule 6: there are no locks. A fork could copy a lock that is taken, an interrupt could leave one
-taken, and a signal handler that uses the client would wait for the very call that it interrupts.
+majority there any more: it was restored, or bootstrapped again. Then the client continues with the
+new cluster, in a new session. The outcome of a write that was in flight is unknown.
+Rule 5: each process has its own connections and its own session. A forked child leaves its parent's
+alone.
+Rule 6: there are no locks. A fork could copy a lock that is held, an interrupt could leave one
+held, and a signal handler that uses the client would wait for the very call that it interrupts.
 Instead, each step on shared data is one operation of a builtin type. Where two steps depend on each
 other, a comment says what may happen between them.
 
-The first write opens the session. A session ends after an hour without a write, and is then
-replaced by another. If a write was under way in it, the outcome of that write is unknown.
+The first write opens the session. A session expires after an hour without a write, and is then
+replaced. If a write was in flight in it, the outcome of that write is unknown.
 
-Any number of threads may share a client: each call takes a connection from the pool for itself. The
+Any number of threads may share a client: each call takes its own connection from the pool. The
 client starts no thread, except one for each lock that it holds (``kvstore/client/lock.py``).
-``kvstore/client/calls.py`` decides when a request may be sent again, ``kvstore/client/pool.py``
-where to.
+``kvstore/client/calls.py`` decides when a request may be retried, ``kvstore/client/pool.py`` on
+which node.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ from kvstore.settings.address import Address
 Argument = str | bytes | int
 
 DEFAULT_NODES: Final = ("127.0.0.1:6379", "127.0.0.1:6380", "127.0.0.1:6381")
-# A node that answers nothing on a new connection within this time is passed over for a while. The
+# A node that answers nothing on a new connection within this time is skipped for a while. The
 # others may still redirect to a primary that hangs, until they elect another one.
 PROBE_S_MAX: Final = 1.0
 PAUSE_S_MIN: Final = 0.020
@@ -93,7 +93,7 @@ CHUNK_BYTES_MAX: Final = 64 * 1024
 CHUNK_REQUESTS_MAX: Final = 1024
 CLOSE_S_MAX: Final = 0.5
 _ONE_OF_MANY: Final = (
-    "it is about one connection, and this client has several. Use redis-cli or a Redis library"
+    "it depends on one connection, and this client pools several. Use redis-cli or a Redis library"
 )
 # Commands that are not sent, and why.
 UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
@@ -125,7 +125,7 @@ def _to_bytes(argument: object) -> bytes:
         several = isinstance(argument, Iterable) and not isinstance(argument, bytearray)
         hint = "; to pass all that is in it, write delete(*keys), exists(*keys) or mget(keys)"
         raise TypeError(
-            f"a key, or any word of a request, is text, bytes or a number, not {argument!r:.80}"
+            f"a key, or any argument of a request, is text, bytes or a number, not {argument!r:.80}"
             f" ({type(argument).__name__}){hint if several else ''}"
         )
     # Surrogates keep keys unharmed that another client stored as bytes that are not UTF-8.
@@ -133,7 +133,7 @@ def _to_bytes(argument: object) -> bytes:
 
 
 def _pauses() -> Iterator[float]:
-    """Seconds to wait before each further attempt. They double; chance spreads many clients out."""
+    """Seconds to wait before each retry: exponential backoff with jitter."""
     pause_s = PAUSE_S_MIN
     while True:
         yield random.uniform(pause_s / 2, pause_s)
@@ -144,11 +144,13 @@ def _pauses() -> Iterator[float]:
 
 
 class KVStoreClient:
-    """A cluster as one store of JSON values under text keys. The rules are at the top of the module.
+    """A client of a cluster: JSON values under text keys. The rules are at the top of the module.
 
-    ``nodes`` are addresses of the cluster (``"host:port"``, or ``"rediss://user:password@host:port/3"``).
+    ``nodes`` are addresses of the cluster (``"host:port"``, or
+    ``"rediss://user:password@host:port/3"``).
     At least one of them has to be alive at the first call; the client learns the others. Without a
-    URL or a ``login``, a password or TLS is taken from the environment: see ``kvstore/client/login.py``.
+    URL or a ``login``, a password or TLS is taken from the environment: see
+    ``kvstore/client/login.py``.
 
     ``timeout_s`` covers a whole call with all its attempts. Every method may raise
     ``NoPrimaryError`` (not done in time) or another error of ``kvstore.errors``. Writes may raise
@@ -281,14 +283,14 @@ class KVStoreClient:
         """
         data, expiry = text_or_json_bytes(value), _expiry(ttl_s, keep_ttl)
         if keep_ttl:
-            # A new deadline is a new version. So either this is the deadline of ``version``, or CAS
+            # A new expiry is a new version. So either this is the expiry of ``version``, or CAS
             # fails.
             at_ms = expect(int, self.execute("PEXPIRETIME", key))
             expiry = ["PXAT", at_ms] if at_ms > 0 else []
         if not expiry:
             return expect(int, self.execute("CAS", key, version, data))
-        # CAS itself has no expiry. What it puts there instead of the value is in no other key, and
-        # nobody sees it.
+        # CAS itself takes no expiry. So it stores a unique marker, which the SET in the same
+        # transaction replaces. Nobody sees the marker.
         mark = secrets.token_bytes(16)
         set_value = ("SET", key, data, "IFEQ", mark, *expiry)
         return expect(int, self._execute_with(("CAS", key, version, mark), after=set_value))
@@ -307,7 +309,7 @@ class KVStoreClient:
         return [expect(bytes, key).decode("utf-8", "surrogateescape") for key in reply]
 
     def mget(self, keys: Sequence[str]) -> list[JSONValue]:
-        """The values in the order of ``keys``, all read at one moment; None for a key that does not exist."""
+        """The values in the order of ``keys``, read atomically; None for a key that does not exist."""
         if isinstance(keys, str | bytes):
             raise TypeError(f"mget takes a list of keys: write mget([{keys!r:.80}])")
         reply = self.execute("MGET", *keys) if keys else []
@@ -338,7 +340,7 @@ class KVStoreClient:
         return expect(int, self._add(["APPEND", key, text], "", ttl_s))
 
     def _add(self, argv: Sequence[Argument], nothing: str, ttl_s: float | None) -> Reply:
-        """The reply to a request that takes a missing key for ``nothing``."""
+        """Execute a request. With ``ttl_s``, a missing key is first created as ``initial``."""
         if expiry := _expiry(ttl_s):
             return self._execute_with(argv, before=("SET", argv[1], nothing, "NX", *expiry))
         return self.execute(*argv)
@@ -366,11 +368,11 @@ class KVStoreClient:
     def ttl(self, key: str) -> float | None:
         """Seconds until the key expires, ``math.inf`` if never, None if there is no such key."""
         left_ms = expect(int, self.execute("PTTL", key))
-        # -1 and -2 are Redis' words for "no deadline" and "no key".
+        # -1 and -2 are Redis' codes for "no expiry" and "no key".
         return {-1: math.inf, -2: None}.get(left_ms, left_ms / 1000)
 
     def persist(self, key: str) -> bool:
-        """Let the key never expire; False if it had no deadline."""
+        """Remove the key's expiry; False if it had none."""
         return self.execute("PERSIST", key) == 1
 
     # ---- Changes ----
@@ -464,9 +466,9 @@ class KVStoreClient:
     # ---- Any request ----
 
     def ask(self, node: str, *argv: Argument) -> Reply:
-        """One node's own reply to one request, whatever its role. Errors are replies too.
+        """Send one request to one node, whatever its role. Errors are returned as replies.
 
-        Raises OSError if there is none.
+        Raises OSError if the node does not answer.
         """
         (address,), login = parse_addresses([node], self._pool.login)
         deadline = time.monotonic() + self._silence_s
@@ -475,14 +477,14 @@ class KVStoreClient:
             return connection.ask([_to_bytes(word) for word in argv], deadline)
 
     def execute(self, *argv: Argument) -> Reply:
-        """The reply to one request in Redis' words, as ``execute("SET", "k", "v")``."""
+        """Execute one Redis command, as in ``execute("SET", "k", "v")``, and return its reply."""
         reply = self.execute_many([argv])[0]
         if isinstance(reply, KVError):
             raise reply
         return reply
 
     def execute_many(self, requests: Iterable[Sequence[Argument]]) -> list[Reply]:
-        """The replies to many requests, which are sent without waiting for each. Errors are in their places.
+        """Pipeline many requests, and return their replies. Errors are returned in position.
 
         Around a failover some requests may be sent again after later ones were done. If the order
         of requests matters, make separate calls. A read never sees a later write, though: where it
@@ -509,10 +511,10 @@ class KVStoreClient:
         before: Sequence[Argument] = (),
         after: Sequence[Argument] = (),
     ) -> Reply:
-        """The reply to a write; another one is done at the same moment, before or after it: see ``Call``."""
+        """Execute a write atomically with another before or after it; returns the former's reply."""
         requests = [[_to_bytes(word) for word in words] for words in (argv, before, after)]
         for request in filter(None, requests):
-            check(request)  # EXEC would do the others all the same
+            check(request)  # EXEC would still execute the others
         call = Call(*requests)
         (reply,) = self._replies_to([call])
         if isinstance(reply, KVError):
@@ -520,7 +522,7 @@ class KVStoreClient:
         return reply
 
     def _call_in(self, work: Callable[[object], None]) -> None:
-        """Do ``work`` for a new caller. Nothing of it stays behind, whatever interrupts the work."""
+        """Run ``work`` with a new caller token, and clean up after it, whatever interrupts it."""
         caller = object()
         try:
             try:
@@ -533,12 +535,12 @@ class KVStoreClient:
 
     def _call(self, argv: Sequence[Argument]) -> Call:
         if isinstance(argv, str | bytes):
-            raise TypeError(f'a request is a list of words, as ["GET", "k"], not {argv!r:.80}')
+            raise TypeError(f'a request is a list of arguments, as ["GET", "k"], not {argv!r:.80}')
         if not argv:
             raise BadRequestError("A request needs at least a command.")
         words = [_to_bytes(argument) for argument in argv]
         if why := UNSUITABLE_COMMANDS.get(words[0].upper()):
-            raise BadRequestError(f"{words[0].decode()} is not for this client: {why}.")
+            raise BadRequestError(f"{words[0].decode()} is not supported by this client: {why}.")
         return Call(words)
 
     def _own_pool(self) -> Pool:
@@ -556,10 +558,10 @@ class KVStoreClient:
             self._pool = new
 
     def _run(self, caller: object, calls: Sequence[Call], deadline: float) -> None:
-        """Attempt after attempt, until every call is answered or the deadline has passed."""
+        """Retry until every call is answered or the deadline has passed."""
         pauses = _pauses()
-        # Why each node was of no help. It is asked again only after a pause, because nodes may
-        # redirect to each other, or to a dead one.
+        # Why each node failed. It is tried again only after a backoff, because nodes may redirect
+        # to each other, or to a dead one.
         excuses: dict[Address, str] = {}
         waiting = deque(calls)
         while waiting:
@@ -610,7 +612,7 @@ class KVStoreClient:
         *,
         may_redirect: bool,
     ) -> KVError | None:
-        """Send the calls to one node and give them its answers; returns what went wrong, if anything.
+        """Send the calls to one node and hand them its replies; returns the failure, if any.
 
         If the connection is new and ``may_redirect``, they go to the primary instead: it is faster.
         """
@@ -726,16 +728,16 @@ class KVStoreClient:
         return connection, view.primary if view.primary != address else None
 
     def _change_cluster(self, pool: Pool, view: View) -> None:
-        """Go on with the cluster that has taken the place of this one (rule 4)."""
+        """Switch to the cluster that has replaced this one (rule 4)."""
         directory = Directory(pool.directory.seeds)
         directory.learn(view)
         self._replace(pool, Pool(directory, pool.login))
         pool.close_idle()
 
     def _keep(self, caller: object, pool: Pool) -> None:
-        """Keep the caller's connection for the next one."""
+        """Return the caller's connection to the pool."""
         pool.keep(caller)
-        # Look only now: either may have changed until the connection was kept.
+        # Check only now: either may have changed before the connection was returned.
         if self._closed or self._pool is not pool:
             pool.close_idle()
 
@@ -749,7 +751,7 @@ def _needs_session(waiting: Iterable[Call]) -> bool:
 
 
 def _one_for_each(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[Reply]:
-    """The replies that count. Of a transaction that is the last one, or the first refusal."""
+    """One reply for each call. For a transaction that is the last one, or the first refusal."""
     more = calls[0].more_replies
     if not more:
         return replies
@@ -825,7 +827,7 @@ def _milliseconds(ttl_s: float) -> int:
 
 
 def _expiry(ttl_s: float | None, keep_ttl: bool = False) -> list[Argument]:
-    """The options of SET for it."""
+    """The options of SET for this expiry."""
     if keep_ttl:
         if ttl_s is not None:
             raise BadRequestError("A key can't have a new time to live and keep the old one.")

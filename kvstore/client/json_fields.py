@@ -1,6 +1,7 @@
-"""JSON from files that people and other tools have written: numbers, times, base64 and repeated names.
+"""Lenient parsers for JSON written by people and other tools: numbers, times, base64.
 
-A value that is clear is accepted: ``2``, ``2.0`` and ``"2"`` are the same number. For any other, the
+A value that is clear is accepted: ``2``, ``2.0`` and ``"2"`` are the same number. For any other,
+the
 functions here raise ValueError with a text that begins with the value.
 """
 

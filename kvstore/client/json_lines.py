@@ -225,7 +225,7 @@ def _content(fields: dict[str, Any], kind: str) -> Content:
 
 
 def _value(value: object, text: str, name: str, notes: set[str]) -> bytes:
-    """Raises ValueError for what is no JSON. Documents with NaN are taken: old exports have some."""
+    """The bytes to store. Raises ValueError if not JSON, but accepts NaN: old exports have some."""
     if isinstance(value, dict | list):
         try:
             _FINITE_JSON.encode(value)

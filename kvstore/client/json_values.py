@@ -1,11 +1,11 @@
-"""Collections as JSON that people can read, and back.
+"""Converts collections to and from the readable JSON of exports.
 
     {"list": ["a", "b"]}                {"hash": {"name": "Ann"}, "fields_expire_ms": {"name": 1797850757000}}
     {"set": ["a", "b"]}                 {"sorted_set": {"ann": 1.5, "bob": "inf"}}
     {"stream": {"entries": [{"id": "5-1", "fields": {"name": "Ann"}}], "last_id": "5-1", ...}}
 
-Bytes that are no text stand there as ``{"base64": "..."}``. An object can't have such names, nor one of
-them twice: then it is a list of pairs, ``[[name, value], ...]``.
+Bytes that are not UTF-8 are written as ``{"base64": "..."}``. An object can't have such names, nor
+one name twice: it is then written as a list of pairs, ``[[name, value], ...]``.
 
 ``kvstore/manager/export.py`` writes these fields, and ``kvstore/client/json_lines.py`` reads them.
 """
@@ -133,7 +133,7 @@ def _id(number: int) -> str:
 
 
 def from_json(kind: str, value: object, deadlines: object = None) -> Content:
-    """The collection in the field ``kind``; for a hash with its fields' deadlines. Raises BadRequestError."""
+    """Parse the collection in the field ``kind``, with a hash's expiries. Raises BadRequestError."""
     name = kind.replace("_", " ")
     if value in ([], {}) and kind != "stream":
         raise BadRequestError(f"a {name} can't be empty")

@@ -1,8 +1,8 @@
 """Loads a JSONL file or a dump of Redis, and resumes after an interruption.
 
-After each batch the position in the file is saved beside the file, with a digest of all bytes before
-it. So the same call resumes, whatever ended the last one, and never in another file of the same name.
-A batch may be stored twice, which changes nothing.
+After each batch the position in the file is saved beside the file, with a digest of all bytes
+before it. So the same call resumes, however the last one ended, and never in another file of the
+same name. Storing a batch twice is harmless.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Say = Callable[[str], object]
 
 @dataclass
 class LoadPosition:
-    """How far a load has come. All lines before ``offset`` are stored, or counted as bad."""
+    """A load's checkpoint. All lines before ``offset`` are stored, or counted as bad."""
 
     cluster_id: str
     offset: int = 0  # bytes of the file
@@ -54,7 +54,7 @@ class LoadPosition:
     database: int = 0  # of the last key in a dump
 
     def save(self, path: Path) -> None:
-        """Write down how far the load has come. Raises LoadError."""
+        """Write the checkpoint. Raises LoadError."""
         fresh = path.with_name(path.name + ".tmp")
         try:
             fresh.write_text(json.dumps(asdict(self)))
@@ -155,12 +155,12 @@ def _tell_notes(batch: Iterable[_Line], noted: set[str], say: Say) -> None:
 
 @contextmanager
 def _damage_told(path: Path, position: LoadPosition) -> Iterator[None]:
-    """Raises LoadError if a dump can't be read to its end."""
+    """Turn an RdbError into a LoadError that says how many keys were stored."""
     try:
         yield
     except RdbError as error:
         raise LoadError(
-            f"{path} is a dump of Redis, but {error}. Keys that came: {position.stored:,}."
+            f"{path} is a dump of Redis, but {error}. Keys stored so far: {position.stored:,}."
         ) from error
 
 
@@ -195,12 +195,12 @@ class _Line(NamedTuple):
     fault: str = ""
     database: int = 0  # in a dump, 0 stands for that of the client
     notes: frozenset[str] = frozenset()  # sentences that are said once
-    name: str = ""  # for faults; else it is called by its number
+    name: str = ""  # for errors; else the line number is used
     keys: int = 1  # 0: a library of functions, which is no key
 
 
 def _keys(file: BinaryIO, position: LoadPosition) -> Iterator[_Line]:
-    """The keys that are left in a dump of Redis, as lines. Raises RdbError if it can't be read to its end."""
+    """The remaining keys of an RDB file. Raises RdbError if it can't be read to its end."""
     start = file.tell()
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         rdb_file.check(data)
@@ -229,7 +229,7 @@ def _line_of(record: rdb_file.Record, raw: bytes) -> _Line:
 
 
 def _storable(line: _Line, databases: int) -> _Line:
-    """The same line, or what is wrong with it if there are too few databases."""
+    """The item, marked as bad if its database does not exist here."""
     if line.database < databases:
         return line
     fault = f"it is in database {line.database}, and there are {databases} here (--databases)"
@@ -254,10 +254,10 @@ def _parse(raw: bytes, key_field: str | None, database: int) -> _Line:
 
 
 def _batches(lines: Iterable[_Line]) -> Iterator[list[_Line]]:
-    """The lines in order, many at a time. No batch has a key twice.
+    """Group the items into batches, in order. No batch has a key twice.
 
-    The requests of a batch may be stored in any order when a failover comes between, and the last
-    line of a key must win. Raises RdbError behind all lines that could be read.
+    A failover may reorder the requests of a batch, and the last line of a key must win. Raises
+    RdbError after yielding all items that could be read.
     """
     batch: list[_Line] = []
     keys: set[bytes] = set()
@@ -323,7 +323,7 @@ def _store(
 
 
 def _write_down(left_out: Path, faults: Iterable[tuple[str, str]]) -> None:
-    """Add what is left out, and why. A batch that is stored again after a fault is named again."""
+    """Append the rejected items, with the reasons. A batch that is retried is listed again."""
     with open(left_out, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         for name, why in faults:
             row = json.dumps({"name": name, "why": why}, ensure_ascii=False)

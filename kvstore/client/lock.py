@@ -8,7 +8,8 @@ Rule 2: a holder trusts its lock for ``ttl_s`` after it *asked* for the last ren
 granted. The cluster lets the key expire later than that. So the holder knows of the loss before
 anybody else can have the lock, even if no node answers.
 Rule 3: a lock that was lost once stays lost, even if its key turns out to be there still.
-Rule 4: a process that stands still can't follow rule 2. Only ``Lock.fence`` protects against that.
+Rule 4: a paused process can't follow rule 2. Only ``Lock.fence``, a fencing token, protects against
+that.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from raft.apply.cluster_clock import steady_ms
 
 # One renewal may fail, and the next still comes in time.
 RENEWALS_PER_TTL: Final = 3
-# How often a waiting client looks whether the lock is free.
+# How often a waiting client polls the lock.
 LOOK_S: Final = 0.1
 
 Execute = Callable[..., Reply]  # KVStoreClient.execute
@@ -39,11 +40,11 @@ class LockTimeoutError(KVError):
 
 
 class LockLostError(KVError):
-    """The lock ended before the work under it did: somebody else may have worked at the same time."""
+    """The lock expired before the work under it ended: another holder may have overlapped."""
 
 
 class Lock:
-    """A lock as its holder sees it. Any thread may look at it."""
+    """A lock as its holder sees it. Any thread may query it."""
 
     def __init__(self, execute: Execute, name: str, ttl_ms: int) -> None:
         self.name = name
@@ -86,13 +87,13 @@ class Lock:
         return True
 
     def _release(self) -> bool:
-        """Let others have the lock; returns whether it was held until now."""
+        """Release the lock; returns whether it was held until now."""
         was_held = self.is_held()
         self._is_over = True
         if os.getpid() != self._process_id:
             return False
         self._stop.put(None)
-        # If no node answers, the lock ends by itself.
+        # If no node answers, the lock expires by itself.
         with suppress(KVError):
             return self._execute("DELEX", self.name, "IFEQ", self._token) == 1 and was_held
         return was_held
@@ -118,7 +119,7 @@ class Lock:
 
 @contextmanager
 def hold(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Iterator[Lock]:
-    """See ``KVStoreClient.lock``."""
+    """Acquire a lock, and renew it until the block ends: see ``KVStoreClient.lock``."""
     lock = _wait_for(execute, name, ttl_ms, wait_s)
     renewer = threading.Thread(target=lock._renew, name="renew-lock", daemon=True)
     was_held = False
@@ -128,7 +129,7 @@ def hold(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Iterator[Lo
     finally:
         was_held = lock._release()
         if renewer.is_alive():
-            # A renewal that is under way finds the key gone, or another holder's, and does nothing.
+            # A renewal in flight finds the key gone, or another holder's, and does nothing.
             renewer.join()
     if not was_held:
         raise LockLostError(f"the lock {name!r} was lost before the work under it had ended")
@@ -137,7 +138,7 @@ def hold(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Iterator[Lo
 def _wait_for(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Lock:
     give_up_ms = steady_ms() + wait_s * 1000
     while not (lock := Lock(execute, name, ttl_ms))._take():
-        # A look costs less than an attempt, which goes through the log.
+        # A read costs less than an attempt, which goes through the log.
         while steady_ms() < give_up_ms and execute("EXISTS", name):
             time.sleep(LOOK_S)
         if steady_ms() >= give_up_ms:

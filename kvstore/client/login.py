@@ -37,7 +37,7 @@ LOGIN_VARIABLES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """Who a client is, and what it needs to reach the nodes."""
+    """A client's credentials, TLS files and database."""
 
     user: str = ""
     password: str = field(default="", repr=False)
@@ -46,11 +46,11 @@ class Login:
     authority: Path | None = None  # None: those that the system trusts
     certificate: Path | None = None
     key: Path | None = None
-    database: int = 0  # that is chosen at once
+    database: int = 0  # selected on connect
 
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] = os.environ) -> Self:
-        """See the top of the module."""
+        """The login in the environment variables listed at the top of the module."""
 
         def path(name: str) -> Path | None:
             return Path(environ[name]) if environ.get(name) else None
@@ -68,7 +68,7 @@ class Login:
 
     @classmethod
     def of(cls, settings: Settings) -> Self:
-        """As the tools on a node's own host get in: with its files.
+        """The login of the tools on a node's own host, from the node's settings and files.
 
         A password can come from the environment instead, for users that ``ACL SETUSER`` has made.
         """
@@ -94,7 +94,7 @@ class Login:
         return [b"AUTH", (self.user or DEFAULT_USER).encode(), password.encode()]
 
     def connect(self, address: Address, timeout_s: float) -> socket.socket:
-        """A connection to a node, encrypted if it has to be. AUTH is yet to be said.
+        """Connect to a node, with TLS if configured. The caller still has to send AUTH.
 
         Raises OSError, or AccessError if a file can't be used.
         """
@@ -111,7 +111,7 @@ class Login:
         return sock
 
     def _tls_context(self) -> ssl.SSLContext:
-        """Raises AccessError: the files are ours, and no node's fault."""
+        """Raises AccessError: a bad file is the client's fault, not a node's."""
         try:
             if self.authority is not None:  # for its error, which names the cause
                 load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self.authority)

@@ -1,4 +1,4 @@
-"""The nodes as a client sees them.
+"""The client library's connection pool, and its view of the cluster's nodes.
 
 No locks, for the reasons in ``kvstore/client/client.py`` (rule 6): each step on shared data is one
 operation of a builtin type.
@@ -43,7 +43,7 @@ T = TypeVar("T")
 # (behind NAT, in Docker or Kubernetes) often do not answer at all.
 CONNECT_S_MIN: Final = 0.5
 CONNECT_S_MAX: Final = 1.5
-# A node that did not answer is passed over for this many times as long as the attempt took.
+# A node that did not answer is skipped for this many times as long as the attempt took.
 PASS_OVER_FACTOR: Final = 4
 VIEW_S_MAX: Final = 1.0
 RECEIVE_BYTES: Final = 64 * 1024
@@ -53,7 +53,7 @@ RECEIVE_BYTES: Final = 64 * 1024
 
 
 class NodeConnection:
-    """A connection to one node, used by one thread at a time. After an OSError it is of no more use."""
+    """A connection to one node, used by one thread at a time. Unusable after an OSError."""
 
     def __init__(self, address: Address, timeout_s: float, login: Login) -> None:
         """Raises OSError, or AccessError if the node does not let this client in."""
@@ -74,9 +74,9 @@ class NodeConnection:
             raise
 
     def is_usable(self) -> bool:
-        """False if something came while it was idle: a node that stepped down has closed it.
+        """False if data or EOF arrived while idle: a node that stepped down has closed it.
 
-        Without this look, the outcome of the first ``incr`` after a failover would be unknown.
+        Without this check, the outcome of the first ``incr`` after a failover would be unknown.
         """
         self._socket.settimeout(0)
         try:
@@ -92,7 +92,7 @@ class NodeConnection:
         self._socket.sendall(data)
 
     def replies(self, count: int, silence_s: float, deadline: float) -> Iterator[Reply]:
-        """The next ``count`` replies as they come; TimeoutError after ``silence_s`` of nothing."""
+        """Yield the next ``count`` replies; TimeoutError after ``idle_timeout_s`` of silence."""
         while count:
             batch = self._take()
             if len(batch) > count:
@@ -103,7 +103,7 @@ class NodeConnection:
                 self._receive(min(silence_s, seconds_until(deadline)))
 
     def pushes(self, silence_s: float) -> list[Reply]:
-        """What comes next without a request; TimeoutError after ``silence_s`` of nothing."""
+        """The next push messages; TimeoutError after ``idle_timeout_s`` of silence."""
         while not (batch := self._take()):
             self._receive(silence_s)
         return batch
@@ -150,7 +150,7 @@ class NodeConnection:
         self._socket.close()
 
     def cut(self) -> None:
-        """Let the thread that waits for a reply meet the end of the connection."""
+        """Shut the socket down, which wakes a thread that waits for a reply."""
         cut(self._socket)
 
 
@@ -198,7 +198,7 @@ class View(NamedTuple):
             members = {
                 Address(str(member["host"]), int(member["port"])): member["voter"]
                 for member in cast("list[dict[str, str]]", told["members"])
-                # A learner is there for the programs of its machine, and a witness for none.
+                # A learner serves the applications on its machine, and a witness serves none.
                 if not (member.get("stays_learner") or member.get("witness"))
             }
         except (ProtocolError, ValueError, LookupError, TypeError) as error:
@@ -215,7 +215,7 @@ class Directory:
         self._view: View | None = None  # the cluster's latest; None: no node was reached yet
         self._learned_s = -math.inf  # when (monotonic)
         self._primary: Address | None = None  # a guess: only the node's own answer counts
-        # Nodes that did not answer when last tried, and until when (monotonic) each is passed over.
+        # Nodes that did not answer when last tried, and until when (monotonic) each is skipped.
         self._silent: dict[Address, float] = {}
         self._turns = itertools.count()
 
@@ -225,13 +225,13 @@ class Directory:
         return list(dict.fromkeys((*self.seeds, *members)))
 
     def for_watchers(self) -> list[Address]:
-        """Every address in an order by chance, but those last that are silent, or the primary."""
+        """All addresses in random order, with the primary and unreachable nodes last."""
         nodes = self.nodes()
         random.shuffle(nodes)
         return sorted(nodes, key=lambda node: (node in self._silent, node == self._primary))
 
     def pick(self, asked: Container[Address]) -> Address:
-        """Where to send a request next, if the nodes in ``asked`` were of no help so far."""
+        """The node to try next, given that those in ``asked`` have failed."""
         primary, nodes = self._primary, self.nodes()
         if primary is not None and primary not in self._silent:
             return primary
@@ -247,7 +247,7 @@ class Directory:
         return due[next(self._turns) % len(due)]
 
     def learn(self, view: View) -> None:
-        """Take the members from a node of this cluster. Raises ConnectionError if it is of another."""
+        """Adopt a node's view. Raises ConnectionError if it is of another cluster."""
         if not view.cluster_id:
             raise ConnectionError("it has joined no cluster yet")
         # Two threads may first meet nodes of two clusters. The second to get here sees the first's.
@@ -263,7 +263,7 @@ class Directory:
 
     @property
     def is_old(self) -> bool:
-        """Whether it is time to ask a node again: members come and go while a connection stays."""
+        """Whether the view should be refreshed: members come and go while a connection stays."""
         return time.monotonic() - self._learned_s > VIEW_S_MAX
 
     def is_replaced_by(self, view: View) -> bool:
@@ -275,15 +275,14 @@ class Directory:
         return 2 * len(ours.voters.intersection(view.members)) > len(ours.voters)
 
     def is_silent(self, address: Address) -> bool:
-        """Whether it did not answer when last tried."""
+        """Whether the node did not answer when last tried."""
         return address in self._silent
 
     def patience_s(self, address: Address) -> float:
-        """How long a connection attempt may take."""
         return CONNECT_S_MAX if self.is_silent(address) else CONNECT_S_MIN
 
     def reached(self, address: Address) -> None:
-        """The node answers, whatever its role."""
+        """Record that the node answers, whatever its role."""
         self._silent.pop(address, None)
 
     def not_reached(self, address: Address, waited_s: float) -> None:
@@ -291,7 +290,7 @@ class Directory:
         self.failed(address)
 
     def served(self, address: Address) -> None:
-        """The node did a request, so the next one goes there too, whatever address others name."""
+        """Send the next request to this node too, whatever address others name."""
         self._primary = address
 
     def moved(self, primary: Address) -> None:
@@ -318,7 +317,7 @@ class Pool:
             Address, list[NodeConnection]
         ] = {}  # last used first; at most one a thread
         self._in_use: dict[object, NodeConnection] = {}  # by caller
-        # So that a client that nobody closes gives no warning, not even at the end of the program.
+        # Avoids a warning, even at exit, if the client is never closed.
         weakref.finalize(self, _close_idle, self._idle)
 
     def take(self, caller: object, address: Address) -> NodeConnection | None:
@@ -338,7 +337,7 @@ class Pool:
         return connection
 
     def keep(self, caller: object) -> None:
-        """The caller has all its answers, so the next caller may have the connection."""
+        """Return the caller's connection to the pool, after all its replies were read."""
         # An interrupt between the two steps loses the connection. In the other order, it could give
         # one connection to two callers.
         connection = self._in_use.pop(caller, None)
@@ -352,11 +351,11 @@ class Pool:
             connection.close()
 
     def give_away(self, caller: object) -> NodeConnection:
-        """The connection that the caller has in use. From now on it is not of this pool."""
+        """Remove the caller's connection from the pool, and return it."""
         return self._in_use.pop(caller)
 
     def leave(self, caller: object) -> None:
-        """The caller's request has ended, in whatever way."""
+        """Clean up after the caller's request, however it ended."""
         self.drop(caller)
         session = self.session  # another thread may forget it now
         if session is not None:
@@ -383,7 +382,7 @@ def _close_idle(idle: dict[Address, list[NodeConnection]]) -> None:
 
 
 def expect(kind: type[T], reply: Reply) -> T:
-    """The reply, which is of this type. Raises it if it is an error, else ProtocolError."""
+    """Return the reply if it has this type. Raises it if it is an error, else ProtocolError."""
     if not isinstance(reply, kind):
         if isinstance(reply, KVError):
             raise reply

@@ -1,8 +1,8 @@
-"""The interactive prompt. It reads a line as a node would, and shows the reply to a person.
+"""The interactive prompt: parses lines as a node would, and formats the replies for people.
 
-Unlike the line language, ``SET`` takes options here (``SET lock me NX EX 30``). A value in double
-quotes is text, and what stands in single ones is stored as it is: ``'{"a": 1}'`` is a document.
-``AUTH`` and ``SELECT`` count for all that follows, whichever node answers it.
+Unlike in the plain-text protocol, ``SET`` takes options here (``SET lock me NX EX 30``). A value in
+double quotes is text, and one in single quotes is stored verbatim: ``'{"a": 1}'`` is a document.
+``AUTH`` and ``SELECT`` apply to all later commands, whichever node answers them.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ from raft.util.text_file import without_mark
 
 HELP_WIDTH: Final = 100
 SILENCE_S: Final = 1.0  # after which the prompt says that it still waits
-_ERASING: Final = frozenset(("FLUSHALL", "FLUSHDB"))  # which a person has to confirm
+_ERASING: Final = frozenset(("FLUSHALL", "FLUSHDB"))
 HISTORY_FILE: Final = Path("~/.kvstore_history")
 
 Say = Callable[[str], object]
 
 
 def interact(client: KVStoreClient, lines: Iterable[str] | None, say: Say = print) -> None:
-    """Send each line and show its reply, until ``quit`` or the last line. Errors end nothing.
+    """Send each line and show its reply, until ``quit`` or the last line. Errors do not stop it.
 
     Without ``lines``, they are typed at the terminal.
     """
@@ -82,7 +82,7 @@ def interact(client: KVStoreClient, lines: Iterable[str] | None, say: Say = prin
 
 
 class _Person:
-    """The person at the prompt: who that is, and in which database."""
+    """The prompt's current client, which has the user and the database."""
 
     def __init__(self, client: KVStoreClient, clients_to_close: ExitStack) -> None:
         self.client = client
@@ -93,7 +93,7 @@ class _Person:
         return f"kv[{self.client.database}]> " if self.client.database else "kv> "
 
     def execute(self, argv: Argv) -> Reply:
-        """As ``KVStoreClient.execute``; AUTH and SELECT bring another client."""
+        """Like ``KVStoreClient.execute``; AUTH and SELECT switch to another client."""
         match [argv[0].upper(), *argv[1:]]:
             case [b"AUTH", password]:
                 other = self.client.as_user(password.decode(errors="replace"))
@@ -109,7 +109,7 @@ class _Person:
             case _:
                 return self.client.execute(*argv)
         self._clients_to_close.enter_context(other)
-        other.ping()  # raises if the node does not take the new words
+        other.ping()  # raises if the node rejects the new login or database
         self.client = other
         return OK
 
@@ -130,7 +130,7 @@ def _answer(person: _Person, argv: Argv) -> str:
 
 
 def _advice(argv: Argv, error: KVError) -> Iterator[str]:
-    """What to type instead, if that can be told."""
+    """Hints on what to type instead, if there are any."""
     name, text = argv[0].decode(errors="replace").upper(), str(error)
     if type(error) is AccessError and "TLS" not in text:
         yield f"Or log in here: {COMMANDS['AUTH'].usage}"
@@ -272,9 +272,10 @@ def parse_line(line: str) -> list[bytes]:
 
 
 def _split_set(rest: str) -> list[str]:
-    """The words after the key of a SET: the value, then its options.
+    """Split the rest of a SET line into the value and its options.
 
-    There are options only if the value is one word, one text in quotes or one JSON value, and nothing
+    There are options only if the value is one word, one text in quotes or one JSON value, and
+    nothing
     but options follows it. Otherwise all of it is the value. Raises BadRequestError for a text of
     several words whose end could be an option.
     """
@@ -305,7 +306,7 @@ def _refuse_open_quote(text: str) -> None:
 
 
 def _refuse_mistyped_option(text: str) -> None:
-    """Raises BadRequestError for one before a number."""
+    """Raises BadRequestError if the text ends with a likely typo of an option, and a number."""
     *_, before, last = text.rsplit(maxsplit=2)
     if last.isdigit() and before.isupper():
         options = [name for name, has_argument in _SET_OPTIONS.items() if has_argument]
@@ -318,7 +319,7 @@ def _slip(why: str, text: str) -> BadRequestError:
 
 
 def _word_end(text: str, at: int) -> int:
-    """Where the next word begins, behind the word, the quoted text or the JSON value at ``at``."""
+    """The start of the token after the word, quoted text or JSON value at ``at``."""
     if (word := _WORD.match(text, at)) and word.lastindex:
         at = word.end()
     else:
@@ -347,7 +348,7 @@ def _stored(value: str) -> bytes:
     if word.startswith("'"):
         return plain
     text = json_or_text(data)
-    if text == word:  # JSON does not have all escapes of the line language, such as \\x00
+    if text == word:  # JSON lacks some escapes of the plain-text protocol, such as \\x00
         text = plain.decode("utf-8", "surrogateescape")
     return text_or_json_bytes(text)
 
@@ -360,7 +361,7 @@ _LISTS_KEYS: Final = frozenset((b"KEYS", b"SCAN", b"RANDOMKEY"))
 
 
 def _as_keys(reply: Reply) -> Reply:
-    """A reply of keys, so that ``show`` keeps the quotes of a key that looks like a JSON string."""
+    """A reply of keys, so that ``format_reply`` keeps the quotes of a key that looks like JSON."""
     if isinstance(reply, bytes) and isinstance(json_or_text(reply), str):
         return text_or_json_bytes(reply.decode("utf-8", "surrogateescape"))
     return [*map(_as_keys, reply)] if isinstance(reply, list) else reply

@@ -1,16 +1,18 @@
-"""Reads the keys of a ``dump.rdb``, the file in which Redis keeps its data.
+"""Reads the keys of a ``dump.rdb``, Redis' snapshot file.
 
     REDIS0010 | auxiliary fields, databases and keys, each behind an opcode | end | CRC-64
 
-Valkey does so too. From version 9 on its files begin with VALKEY080, and some codes mean other things there.
+Valkey uses the same format. From version 9 on its files begin with VALKEY080, and some opcodes mean
+other things there.
 
-Files of this store have the format of Redis 7.0, in which hash fields can't expire. An auxiliary field before
+Files of this store have the format of Redis 7.0, in which hash fields can't expire. An auxiliary
+field before
 such a hash has their expiry. Redis and Valkey skip it.
 
     kvstore-field-expiry | the key, and for each field that expires: its name, 8 bytes of Unix time in ms
 
-The file is mapped into memory, and read from its beginning to its end. So it may be larger than the
-memory. Only one value at a time has to fit.
+The file is memory-mapped and read sequentially, so it may be larger than memory. Only one value at
+a time has to fit.
 """
 
 from __future__ import annotations
@@ -54,34 +56,34 @@ _PIECE_BYTES: Final = 1 << 20
 _FIRST_OPCODE: Final = 200
 _TEMPLATE, _SLOT, _FUNCTIONS, _MODULE, _IDLE, _FREQUENCY = 242, 244, 245, 247, 248, 249
 _FIELD, _SIZES, EXPIRES_MS, _EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
-_SLOTS_COMING: Final = ABOUT_KEY  # what it means in a file of Valkey
+_SLOTS_COMING: Final = ABOUT_KEY  # the opcode's meaning in a Valkey file
 _FIELD_EXPIRY: Final = b"kvstore-field-expiry"
 
 
 class LibraryCode(NamedTuple):
-    """A library of functions, which stands among the keys."""
+    """The source of a function library, stored among the keys."""
 
     code: bytes
 
 
 class Record(NamedTuple):
-    """A key, and where it ends in the file."""
+    """One key of an RDB file, with the offset at which it ends."""
 
     end: int
     database: int
     key: bytes
     content: Content | LibraryCode | str  # text: why it can't be stored
     expires_ms: int = 0  # Unix time; 0: never
-    dropped: frozenset[str] = frozenset()  # sentences about what has no place here
+    dropped: frozenset[str] = frozenset()  # warnings about data that was dropped
 
 
 def begins_dump(data: bytes) -> bool:
-    """Whether a file that begins like this is a dump."""
+    """Whether ``data`` begins like an RDB file."""
     return data.startswith((MAGIC, _MAGIC_OF_VALKEY))
 
 
 def check(data: mmap) -> None:
-    """Raises RdbError if the file is not as Redis wrote it."""
+    """Raises RdbError if the file's checksum is wrong."""
     end = len(data) - _CHECKSUM_BYTES
     checksum = 0
     for start in range(0, end, _PIECE_BYTES):
@@ -114,7 +116,7 @@ def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
 
 
 def _with_field_expiry(key: bytes, fields: HashValue, data: bytes) -> Content:
-    """A hash with the expiry from an auxiliary field, if that is about it. Raises ValueError."""
+    """Add the expiries of an auxiliary field to a hash, if they are for its key. Raises ValueError."""
     reader, ends_ms = Reader(data, sys.maxsize), {}
     try:
         if reader.string() != key:  # a tool has removed the key that it was about
@@ -128,21 +130,21 @@ def _with_field_expiry(key: bytes, fields: HashValue, data: bytes) -> Content:
 
 
 def records(data: mmap, start: int, database: int) -> Iterator[Record]:
-    """The keys from the end of another one on, or of the file. Raises RdbError."""
+    """Yield the keys after offset ``start``: 0, or the end of a record. Raises RdbError."""
     return _File(data).records(start, database)
 
 
 class _File:
-    """What was read of a file so far."""
+    """The parser's state within one RDB file."""
 
     def __init__(self, data: mmap) -> None:
         self._reader = Reader(data, sys.maxsize)
         self._reader.at = _HEADER_BYTES
         self._is_of_valkey = data[: len(MAGIC)] == _MAGIC_OF_VALKEY
-        # Higher numbers are of others, as in files of Dragonfly.
+        # Higher type numbers belong to other servers, such as Dragonfly.
         is_new = data[:_HEADER_BYTES] >= b"REDIS0015"
         self._last_type = 22 if self._is_of_valkey else 255 if is_new else 28
-        # The first and the last of each range of slots that were on their way to the server.
+        # The slot ranges (first, last) that the server was importing.
         self._slots_coming: list[tuple[int, int]] = []
         self._field_expiry = b""  # of the next key
 
@@ -151,7 +153,8 @@ class _File:
         try:
             while (code := reader.number(1)) != END:
                 if code < _FIRST_OPCODE and reader.at <= start:
-                    # What stands before the first key is about all of them. It is known now.
+                    # The header before the first key applies to all keys, and has been read. Resume
+                    # at ``start``.
                     reader.at, number, expires_ms = start, database, 0
                     self._field_expiry = b""
                 elif code < _FIRST_OPCODE:
@@ -178,7 +181,7 @@ class _File:
         except UnknownTypeError as error:
             place = "at" if code < _FIRST_OPCODE else "behind"
             raise RdbError(
-                f'it can\'t be read on {place} "{escaped_line(printable(key))}": {error}, so nobody can tell where the next '
+                f'it can\'t be read on {place} "{escaped_line(printable(key))}": {error}, so there is no way to find where the next '
                 "key begins. Import from the running server, where each key comes by itself"
             ) from error
         except ValueError as error:
@@ -193,7 +196,7 @@ class _File:
         except ForeignTypeError as error:
             return str(error)
         if self._slots_coming and self._is_coming(key):
-            return "its slot was on its way from another shard, whose file has it"
+            return "its slot was being imported from another shard, whose file has it"
         if self._field_expiry and isinstance(content, HashValue):
             content = _with_field_expiry(key, content, self._field_expiry)
         is_empty = isinstance(content, list) and not content
@@ -203,7 +206,7 @@ class _File:
         return any(first <= crc16_slot(key) <= last for first, last in self._slots_coming)
 
     def _skip(self, code: int) -> None:
-        """Go behind what only Redis needs, and learn what later keys need."""
+        """Skip an opcode's payload, but record what later keys need."""
         reader = self._reader
         if code == _FREQUENCY:
             reader.take(1)
@@ -215,7 +218,7 @@ class _File:
             reader.length()
             skip_module(reader)
         elif code == _SLOTS_COMING and self._is_of_valkey:
-            reader.string()  # the name of the move
+            reader.string()  # the name of the migration job
             self._slots_coming += [
                 (reader.length(), reader.length()) for _ in range(reader.length())
             ]
@@ -231,4 +234,4 @@ class _File:
             raise UnknownTypeError(code)
 
 
-_LENGTHS: Final = {_SLOT: 3, _IDLE: 1, _SIZES: 2}  # how many stand behind the code
+_LENGTHS: Final = {_SLOT: 3, _IDLE: 1, _SIZES: 2}  # how many lengths follow the opcode

@@ -2,7 +2,8 @@
 
 Rule 1: keys, values, file names and the replies of servers are data. Everything is printed through
 ``escaped``, so that the terminal shows control characters and does not obey them.
-Rule 2: a pipe that nobody reads, a full disk or a lost terminal ends no work that is half done (``steady``).
+Rule 2: a broken pipe, a full disk or a lost terminal never aborts work that is half done
+(``safe_printer``).
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class ArgumentParser(argparse.ArgumentParser):
 
 
 def steady(say: Callable[[str], object]) -> Callable[[str], None]:
-    """A wrapper of ``say`` that escapes the text, and ignores errors of the output."""
+    """Wrap ``write`` so that it escapes the text and ignores output errors."""
 
     def say_if_possible(text: str) -> None:
         with suppress(*_FAILURES):
@@ -77,7 +78,7 @@ def steady(say: Callable[[str], object]) -> Callable[[str], None]:
 
 
 def steady_console(stream: TextIO) -> Console:
-    """A console for progress bars, which never fails either."""
+    """A console for progress bars that ignores output errors."""
     from rich.console import Console
 
     return Console(file=cast("IO[str]", _Steady(stream)))

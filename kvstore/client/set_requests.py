@@ -1,4 +1,4 @@
-"""The requests that set a key to a value of any type."""
+"""Builds the requests that set a key to a value of any type."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ _ELEMENT_BYTES: Final = 16  # beside its text: lengths, and a score
 
 
 def requests_to_set(key: bytes, content: Content, expires_ms: int = 0) -> list[Request]:
-    """Each has to be answered before the next one is sent. The first one replaces what was there.
+    """The requests that replace a key. Each must be answered before the next is sent.
 
-    There are more than one only for a collection that is larger than RESTORE takes. ``expires_ms`` is
+    There are more than one only for a collection that is larger than RESTORE takes. ``expires_ms``
+    is
     Unix time; 0: the key does not expire. Raises TooLargeError.
     """
     if isinstance(content, bytes):
@@ -38,19 +39,19 @@ def requests_to_set(key: bytes, content: Content, expires_ms: int = 0) -> list[R
 
 
 def dump_in_pieces(key: bytes, content: Content, expires_ms: int) -> tuple[bytes, list[Request]]:
-    """What RESTORE takes first, and the requests that add the rest. Raises TooLargeError."""
+    """The payload for RESTORE, and the requests that add the rest. Raises TooLargeError."""
     first: Content
     if isinstance(content, StreamValue):
         first, requests = _stream_in_pieces(key, content)
     else:
         first, *others = [*_pieces(content)] or [content]
-        if others:  # in order, each piece comes behind the one before, which is faster
+        if others:  # in sorted order each chunk is appended, which is faster
             first, *others = _pieces(in_order(content))
         requests = [_request_to_add(key, piece) for piece in others]
     data = encode_dump(first)
     if len(data) > DUMP_BYTES_MAX:
         raise TooLargeError(f"it takes more than {DUMP_BYTES_MAX} bytes")
-    if requests and expires_ms:  # it may have expired meanwhile, and begun anew without an end
+    if requests and expires_ms:  # it may have expired meanwhile, and been recreated without a TTL
         requests.append(("PEXPIREAT", key, expires_ms))
     return data, requests
 
@@ -69,7 +70,7 @@ def _request_to_add(key: bytes, piece: Content) -> Request:
 
 
 def _pieces(content: Content) -> Iterator[Content]:
-    """Parts that can follow each other. A hash with fields that expire has only one."""
+    """Split a collection into chunks. A hash with expiring fields is never split."""
     match content:
         case ListValue() | SetValue():
             sizes = (len(element) for element in content)
@@ -90,7 +91,7 @@ def _pieces(content: Content) -> Iterator[Content]:
 
 # ---- Large streams -------------------------------------------------------------------------------
 
-# Does many commands: before the words of each stands how many those are.
+# Runs many commands. In ARGV, each is preceded by its argument count.
 _DO_ALL: Final = """
 local at = 1
 while at <= #ARGV do
@@ -103,7 +104,7 @@ _SCRIPT_BYTES: Final = 256 * 1024  # so that other clients need not wait for lon
 
 
 def _stream_in_pieces(key: bytes, stream: StreamValue) -> tuple[StreamValue, list[Request]]:
-    """The beginning of a stream, and the requests that add all that it lacks."""
+    """The first chunk of a stream, and the requests that add the rest."""
     size_bytes = count = 0
     for _, words in stream.entries:
         size_bytes += sum(map(len, words)) + _ELEMENT_BYTES * len(words)
@@ -127,7 +128,7 @@ def _stream_in_pieces(key: bytes, stream: StreamValue) -> tuple[StreamValue, lis
 
 
 def _commands_to_complete(key: bytes, stream: StreamValue, count: int) -> Iterator[Request]:
-    """For a stream that has only so many entries. Redis writes its log anew in the same way."""
+    """The commands that complete a stream after ``count`` entries, as in Redis' AOF rewrite."""
     for number, words in stream.entries[count:]:
         yield "XADD", key, format_id(number), *words
     deleted_id = format_id(stream.deleted_id_max)

@@ -1,7 +1,7 @@
-"""Hashes, lists and sets as Python's own: what ``KVStoreClient.hash_at`` and its kin give.
+"""Python views of hashes, lists and sets: ``KVStoreClient.hash_at``, ``list_at``, ``set_at``.
 
-Each operation is one request, and nothing is kept here. So several programs may change a collection at
-the same time. Elements are JSON values, as in ``KVStoreClient.set``.
+Each operation is one request, and nothing is cached. So several applications may change a
+collection at the same time. Elements are JSON values, as in ``KVStoreClient.set``.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
 
-# A member of a set: what JSON has of values that Python can hash.
+# A member of a set: the hashable JSON values.
 Member = str | int | float | bool | None
 
 
 class Execute(Protocol):
-    """``KVStoreClient.execute``."""
+    """The signature of ``KVStoreClient.execute``."""
 
     def __call__(self, *argv: str | bytes | int) -> Reply: ...
 
@@ -78,7 +78,7 @@ class StoredHash(MutableMapping[str, JSONValue]):
         return expect(int, self._execute("HLEN", self._key))
 
     def copy(self) -> dict[str, JSONValue]:
-        """All fields with their values, read at one moment."""
+        """All fields with their values, read atomically."""
         words = expect(list, self._execute("HGETALL", self._key))
         return {_text(f): _value(v) for f, v in zip(words[::2], words[1::2], strict=True)}
 
@@ -102,7 +102,7 @@ class StoredHash(MutableMapping[str, JSONValue]):
         return self.copy().values()
 
     def setdefault(self, field: str, default: JSONValue = None) -> JSONValue:
-        """The value of a field, which is set if there is none yet. Of several programs one sets it."""
+        """The value of a field, set atomically to ``default`` if it is missing."""
         self._execute("HSETNX", self._key, field, text_or_json_bytes(default))
         return self[field]
 
@@ -201,7 +201,7 @@ class StoredList(Sequence[JSONValue]):
 
 
 class StoredSet(MutableSet[Member]):
-    """The members of a key, as a set: ``set(members)`` takes a copy at one moment."""
+    """The members of a key, as a set. ``set(members)`` takes an atomic copy."""
 
     def __init__(self, execute: Execute, key: str) -> None:
         self._execute = execute

@@ -1,13 +1,13 @@
-"""``KVStoreClient.watch``: the changes of keys, one after the other.
+"""``KVStoreClient.watch``: an ordered stream of key changes.
 
-Rule 1: each change comes once and in order, through failovers and restarts of nodes. All nodes have the
-same revisions. So after a lost connection this goes on at another node, from the last revision that has
-arrived.
-Rule 2: a node may no longer know what came after that revision, for example because it has just
-started. Or its version does not know FOLLOW yet. It is an error only if every node refuses.
-Rule 3: the primary has enough to do, so it is asked last.
+Rule 1: each change is delivered once and in order, across failovers and node restarts. All nodes
+have the same revisions, so after a lost connection the stream resumes on another node, from the
+last revision received.
+Rule 2: a node may lack the changes after that revision, for example because it has just started, or
+its version may not support FOLLOW. That is an error only if every node refuses.
+Rule 3: the primary is the busiest node, so it is tried last.
 
-Each has a connection of its own, and starts no thread.
+Each watch has its own connection, and starts no thread.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
 
-# A node says every 5 s how far it is. After such a silence another one is asked.
+# A node reports its revision every 5 s. After this much silence the watch tries another node.
 SILENCE_S: Final = 12.0
 PAUSE_S: Final = 0.1  # before the same nodes are asked again
 
 
 class Change(NamedTuple):
-    """What a key holds since a write, or that it is gone."""
+    """A key's new value after a write, or its deletion."""
 
     key: str
     # As ``get`` gives it. None if the key was deleted, and for a collection, or more than 1 MiB: read
@@ -72,11 +72,11 @@ class Changes(Iterator[Change]):
         self._process_id = os.getpid()
         # Changes that have arrived. With the last one of a write comes its revision.
         self._arrived: deque[tuple[Change, int | None]] = deque()
-        self._incomplete: list[Change] = []  # they count when the rest is there too
+        self._incomplete: list[Change] = []  # held back until the rest of the write arrives
         self._connection: NodeConnection | None = None
         self._close_connection: Callable[[], object] = lambda: None
         self.revision = since or 0
-        """Up to here you have got everything: go on from here with ``since`` after a restart.
+        """All changes up to this revision were returned: pass it as ``since`` to resume.
 
         It grows even if your keys do not change. If a write has changed several, it grows with the last.
         """
@@ -114,17 +114,17 @@ class Changes(Iterator[Change]):
             return
         try:
             self._take(self._connection.pushes(SILENCE_S))
-        except (OSError, KVError):  # if it can't go on, the next attempt says why
+        except (OSError, KVError):  # if the error persists, reconnecting reports it
             self._disconnect()
 
     def _take(self, messages: Iterable[Reply]) -> None:
-        """Raises KVError if there is one."""
+        """Queue the changes in ``messages``. Raises KVError if a message is an error."""
         for message in messages:
             _, revision, *fields = expect(list, message)
             self._incomplete += (
                 _change(*fields[at : at + FIELDS]) for at in range(0, len(fields), FIELDS)
             )
-            if not revision:  # a key as it was before the first change: there may be more
+            if not revision:  # a key of the initial snapshot: more may follow
                 continue
             self._heard = expect(int, revision)
             if self._incomplete:
@@ -142,9 +142,9 @@ class Changes(Iterator[Change]):
         self._connection = None
 
     def _reconnect(self) -> None:
-        """Go on at any node that knows all that is missing. Raises what a request may raise."""
+        """Resume on any node that has all missing changes. Raises what a request may raise."""
         deadline = time.monotonic() + self._timeout_s
-        refusals: dict[Address, KVError] = {}  # for good
+        refusals: dict[Address, KVError] = {}  # permanent errors
         excuses: dict[Address, str] = {}
         while not self._is_closed:
             for address in (nodes := self._nodes()):
@@ -163,7 +163,7 @@ class Changes(Iterator[Change]):
                     return
             is_late = time.monotonic() > deadline
             if refusals and (is_late or refusals.keys() >= set(nodes)):
-                # If some say that the changes are gone, it does not matter why others can't tell them.
+                # ChangesGoneError takes precedence over the other nodes' errors.
                 raise min(refusals.values(), key=lambda e: not isinstance(e, ChangesGoneError))
             if is_late:
                 told = "; ".join(f"{node}: {excuse}" for node, excuse in excuses.items())
@@ -181,7 +181,7 @@ class Changes(Iterator[Change]):
             connection.close()
             raise
         self._connection = connection
-        # So that one that nobody closes gives no warning.
+        # Avoids a warning if the caller never closes the watch.
         self._close_connection = weakref.finalize(self, connection.close)
         if self._is_closed:  # ``close`` may not have seen it
             connection.cut()

@@ -1,1 +1,1 @@
-"""Which commands are there, and what does a request need?"""
+"""The command table, and the parsing, validation and dispatch of requests."""

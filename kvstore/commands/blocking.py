@@ -1,11 +1,12 @@
-"""What a blocking command waits for.
+"""What a blocking command waits for, and when it can be served.
 
-A client that finds nothing waits at each of its keys. There it stands in a *queue*, behind those that want
-the same thing: an element of a list, a new entry for their group. When something has come, the first one
-gets it by a request that is about this key alone.
+A client that finds nothing blocks on each of its keys. It joins a FIFO queue of the clients that
+want the same thing: a list element, or a new entry for their group. When data arrives, the first
+client gets it through a request for that key alone.
 
-In the log, in transactions and in scripts these commands never wait: they take what there is. Who waits
-is no part of the state (``kvstore/feeds/blocking/blocked_clients.py``).
+In the log, in transactions and in scripts these commands never block: they take what there is.
+Blocked clients are not part of the replicated state
+(``kvstore/feeds/blocking/blocked_clients.py``).
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ from kvstore.data.zset.sorted_set import find
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
 
-ENTRIES_MAX: Final = 1000  # of a stream that are looked at for those who wait
+ENTRIES_MAX: Final = 1000  # stream entries examined for blocked clients
 _ALL: Final = 2**62
 _NEW: Final = b">"  # as the id: entries that no consumer of the group has got
 
 
 class UnblockedError(BadRequestError):
-    """A client waits no longer, though nothing has come."""
+    """A client was unblocked without data."""
 
     resp_code = "UNBLOCKED"
 
@@ -50,7 +51,7 @@ UNBLOCKED: Final = "client unblocked via CLIENT UNBLOCK"
 
 
 class Queue(NamedTuple):
-    """What the clients of a queue want."""
+    """What the blocked clients of one queue wait for."""
 
     kind: ValueType
     group: bytes | None = None  # whose new entries
@@ -58,12 +59,12 @@ class Queue(NamedTuple):
     claim_ms: int | None = None  # also the group's pending entries that are this idle
 
 
-# By key: the queue, and the request that takes what has come there.
+# By key: the condition, and the request that takes the data from that key.
 Places = Mapping[bytes, tuple[Queue, Argv]]
 
 
 def finds_nothing(keys: Keyspace, argv: Argv) -> bool:
-    """Whether a checked request has to wait. If it is wrong, it need not."""
+    """Whether a validated request has to block. One that would fail does not."""
     if lookup(argv).group != "stream":
         return not any(map(keys.is_alive, _sources(argv)))
     try:
@@ -86,7 +87,7 @@ def target_of(argv: Argv) -> bytes | None:
 
 
 def end_of(argv: Argv) -> bytes:
-    """The end of its one list from which a request takes, LEFT or RIGHT; b"" if it takes from no list."""
+    """LEFT or RIGHT: the end that a single-key request pops from; b"" if it is no list pop."""
     match lookup(argv).name:
         case "BLPOP":
             return b"LEFT"
@@ -100,7 +101,7 @@ def end_of(argv: Argv) -> bytes:
 
 
 def places(keys: Keyspace, argv: Argv) -> Places:
-    """Where a client waits that has found nothing. Raises WrongTypeError."""
+    """The keys and conditions that a blocked request waits on. Raises WrongTypeError."""
     command = lookup(argv)
     if command.group == "stream":
         return _places_at_streams(keys, argv)
@@ -133,9 +134,9 @@ def _queues(keys: Keyspace, options: ReadOptions) -> Iterator[tuple[bytes, Queue
 
 
 def count(keys: Keyspace, key: bytes, queue: Queue, coming: int = 0) -> int:
-    """How many clients of a queue have something to get, when ``coming`` elements are put into its list.
+    """How many clients of a queue can be served, once ``coming`` more elements are pushed.
 
-    Raises the error with which all of them end, because what they wait for can't come any more.
+    Raises the error that unblocks all of them if their data can no longer arrive.
     """
     value = keys.get(key)
     if not isinstance(value, str) or type_of(value) is not queue.kind:

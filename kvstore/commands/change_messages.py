@@ -1,14 +1,14 @@
-"""How those who watch keys are told of changes.
+"""Encodes the change messages that watchers (FOLLOW) receive.
 
-In Redis' protocol one message has all that a write has changed, and its revision:
+In RESP, one message has a write's revision and all of its changes:
 
     changes 1766000000000012 config:a string 1766000000000012 {"on":true} config:b none 1766000000000012 (null)
 
 That is, for each key: the type as TYPE names it, the version, and the value if it is a string. A
-message without a key only says how far the watcher has heard everything. Before the first such message
-come keys as they are, if the watcher has asked for them, with the revision 0.
+message without a key is a progress notification: it carries only the revision. If the watcher asked
+for the existing keys, they come before the first such message, with the revision 0.
 
-In the line language, and in server-sent events, each key has a JSON object of its own:
+In the plain-text protocol and in server-sent events, each key has its own JSON object:
 
     {"key": "config:a", "value": {"on": true}, "version": 1766000000000012, "more": true}
     {"key": "config:b", "deleted": true, "version": 1766000000000012}
@@ -31,15 +31,15 @@ from kvstore.protocol.resp import encode_push
 from kvstore.protocol.resp import encode_reply as encode_resp
 
 # Database, key, version, type, value. The value is None if it is long, or no string. A plain tuple,
-# as the garbage collector forgets those. ``GONE`` is the type of a key that is deleted.
+# as the garbage collector untracks those. ``DELETED_TYPE`` is the type of a deleted key.
 Change = tuple[int, bytes, int, bytes, bytes | None]
 GONE: Final = b"none"
 WORD: Final = b"changes"
-FIELDS: Final = 4  # that a message in Redis' protocol has for each key
+FIELDS: Final = 4  # in a RESP message
 
 
 class Form(Enum):
-    """The forms of messages. The value is the version of RESP, if it is that."""
+    """The wire format of change messages. For RESP, the value is the protocol version."""
 
     RESP2 = 2
     RESP3 = 3
@@ -48,13 +48,13 @@ class Form(Enum):
 
 
 def encode(form: Form, revision: int, changes: Sequence[Change]) -> bytes:
-    """The message about what a write with this revision has changed. Without changes: a mark."""
+    """Encode one write's changes; without changes, a progress notification."""
     match form:
         case Form.LINES:
             return b"".join(_objects(changes)) or encode_line({"revision": revision})
         case Form.EVENTS:
-            # A browser comes back with the last id, so only the last of those that belong together has
-            # one. An id without data is no event for the page.
+            # A browser reconnects with the last id, so only the last event of a write has one. An
+            # id without data fires no event in the page.
             events = [b"data: %b\n" % line for line in _objects(changes)] or [b"\n"]
             if revision:
                 events[-1] = b"id: %d\n%b" % (revision, events[-1])
@@ -66,7 +66,7 @@ def encode(form: Form, revision: int, changes: Sequence[Change]) -> bytes:
 
 
 def encode_error(form: Form, error: KVError) -> bytes:
-    """The last message, which says why there are no more."""
+    """Encode the error that ends the stream of changes."""
     match form:
         case Form.LINES:
             return encode_reply([], error)

@@ -1,6 +1,7 @@
-"""From a request to the function that does it, and what is checked before.
+"""Validates requests, and maps them to their command functions.
 
-Commands on keys are declared with their functions: see ``kvstore/data/engine/command_declaration.py``. The others are about the
+Commands on keys are declared with their functions: see
+``kvstore/data/engine/command_declaration.py``. The others are about the
 connection, the server or the cluster: ``kvstore/service/`` has their functions.
 """
 
@@ -35,8 +36,7 @@ FUNCTIONS: Final[Mapping[str, Function]] = {
     row.name: counting(row, function) for row, function in (*DECLARED, *keys.internal.declared)
 }
 
-# By word: how many words a command has, as in its row, and its function; None: it is about more than
-# the keys of one database.
+# By command name: its arity and its function; None if it goes beyond the keys of one database.
 Doing = Mapping[bytes, tuple[int, Function | None]]
 
 
@@ -50,31 +50,31 @@ def _doing(*flags: str) -> dict[bytes, tuple[int, Function | None]]:
 
 
 ENTRIES: Final = _doing("write")  # what an entry of the log may hold
-PARTS: Final = _doing("read", "write")  # what may stand within another command
+PARTS: Final = _doing("read", "write")  # what may be nested in another command
 
 
 def function_of(argv: Argv, doing: Doing = PARTS) -> Function | None:
-    """Raises BadRequestError for an unknown command, and for a wrong number of words."""
+    """The function for a request. Raises BadRequestError for an unknown command or wrong arity."""
     found = doing.get(argv[0])
     if found is None:
         found = doing.get(argv[0].upper())
         if found is None:
             raise BadRequestError(f"unknown command '{printable(argv[0])}'")
     arity, function = found
-    if len(argv) != arity and not 0 < -arity <= len(argv):  # ``fits``, without a call
+    if len(argv) != arity and not 0 < -arity <= len(argv):  # ``matches_arity``, inlined
         raise wrong_arity(printable(argv[0]))
     return function
 
 
 def check(argv: Argv) -> Command:
-    """The row of a request that has passed every check that needs no state. Raises BadRequestError."""
+    """Run every check that needs no state, and return the spec. Raises BadRequestError."""
     command = lookup(argv)
     check_words(command, argv)
     return command
 
 
 def check_words(command: Command, argv: Argv) -> None:
-    """The same for a request of which ``lookup`` has found the row."""
+    """Like ``validate``, for a request whose spec is already known."""
     if command.check is not None:
         command.check(argv)
     if "write" in command.flags:
@@ -88,10 +88,10 @@ def check_words(command: Command, argv: Argv) -> None:
 
 
 def require_known(argv: Argv, error: KVError) -> None:
-    """Raises NewerProgramNeededError if an entry's command failed because this program is too old.
+    """Raises NewerProgramNeededError if an entry's command failed because this version is too old.
 
-    The primary checked the command before it proposed it. If ``check`` refuses it here, the primary
-    knows more than this program, and ``error`` is not what the command came to there.
+    The primary validated the command before proposing it. If ``validate`` rejects it here, the
+    primary runs a newer version, and ``error`` is not the result that it got.
     """
     if not isinstance(error, BadRequestError) or argv[0] in INTERNAL:
         return
@@ -112,11 +112,11 @@ def is_blind(argv: Argv) -> bool:
     return command.is_blind(argv) if command.is_blind else "blind" in command.flags
 
 
-# ---- The shorter way ---------------------------------------------------------------------------
+# ---- Simple requests, which skip most validation -----------------------------------------------
 
 
 def _plain_words(command: Command) -> int:
-    """With how many words a request takes the shorter way; 0: none does."""
+    """The argument count with which a request is simple; 0 if it never is."""
     if "write" not in command.flags and not command.is_brief_read:
         return 0
     is_plain = command.check is None or not command.flags.isdisjoint({"plain", "numbers"})
@@ -124,12 +124,12 @@ def _plain_words(command: Command) -> int:
 
 
 def _check_xreadgroup(argv: Argv) -> None:
-    """Raises BadRequestError also for one that may wait, whose way is another one."""
+    """Raises BadRequestError also if the request may block, which makes it another kind."""
     if group_commands.parse_xreadgroup(argv).wait_ms is not None:
         raise BadRequestError("it may wait")
 
 
-# Its way, to the log or to the store, and what is left to check.
+# By command name: the simple argument count, the request kind, and the check that remains.
 _PLAIN: Final = {
     word: (
         _plain_words(command),
@@ -140,14 +140,14 @@ _PLAIN: Final = {
     for word in (name.encode(), name.lower().encode())
 }
 _PLAIN[b"XREADGROUP"] = 9, "write", _check_xreadgroup  # with COUNT
-# A write with its place in a session is plain if the write itself is.
+# A write inside SESSION DO is simple if the write itself is.
 _IN_SESSION: Final = -1
 _PLAIN[b"SESSION"] = _IN_SESSION, "write", request_checks.check_session
 _NOT_PLAIN: Final = (0, "", None)
 
 
 def plain_way(run: Sequence[Argv]) -> str:
-    """The way of all these requests, if they are plain and go the same one; else ""."""
+    """The kind ("read" or "write") of the requests if all are simple and alike; else ""."""
     way = ""
     for argv in run:
         words, its_way, check_numbers = _PLAIN.get(argv[0], _NOT_PLAIN)

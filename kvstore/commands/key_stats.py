@@ -1,9 +1,10 @@
-"""Counts the keys that reads have looked up: ``keyspace_hits`` and ``keyspace_misses`` of INFO.
+"""Keyspace statistics: ``keyspace_hits`` and ``keyspace_misses`` of INFO, and key access.
 
-As in Redis, a key counts each time that a command names it to read it. The functions of ``kvstore/data/`` know
+As in Redis, a key counts each time that a command names it to read it. The functions of
+``kvstore/data/`` know
 nothing of this, but for the most frequent ones: GET, MGET and SET count for themselves.
 
-Which keys requests use, for ``kvstore/data/engine/key_access.py``.
+The keys that requests access are recorded in ``kvstore/data/engine/key_access.py``.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ from kvstore.protocol.command_spec import ALL, Command
 from kvstore.protocol.fast_path import SET_NAMES, SET_WORDS, PlainGets, PlainSets
 from kvstore.protocol.replies import Argv, Reply
 
-# These look at a key from outside, which is no use of it: whoever browses all keys keeps none of them.
+# These do not count as an access, so that browsing all keys does not save them from eviction.
 _PEEKING: Final = frozenset(
     ("EXISTS", "TYPE", "TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME", "OBJECT", "MEMORY")
 )
 
 
 def used_keys(command: Command, argv: Argv) -> Sequence[bytes]:
-    """The keys that a checked request uses."""
+    """The keys that a validated request accesses, for LRU and LFU."""
     return () if command.name in _PEEKING else keys_of(command, argv)
 
 
-# How most requests begin. They use the key that comes next, and nothing else.
+# The names of commands that access only the key in their first argument, as most do.
 _WITH_ONE_KEY: Final = frozenset(
     word
     for word, row in REQUESTS.items()
@@ -42,7 +43,7 @@ _WITH_ANOTHER_KEY: Final = _WITH_ONE_KEY - {*SET_NAMES}
 
 
 def _keys_of_run(run: Sequence[Argv], *, with_sets: bool) -> list[bytes]:
-    """The keys that these use, but for those of ``SET key value`` unless ``with_sets``."""
+    """The keys that the commands access; those of ``SET key value`` only if ``with_sets``."""
     quick = _WITH_ONE_KEY if with_sets else _WITH_ANOTHER_KEY
     keys = [argv[1] for argv in run if argv[0] in quick]
     if len(keys) < len(run):
@@ -53,8 +54,9 @@ def _keys_of_run(run: Sequence[Argv], *, with_sets: bool) -> list[bytes]:
 
 
 def note_run(uses: KeyUses, database: int, run: Sequence[Argv]) -> None:
-    """These checked requests were done just now, at this node."""
-    # Versions tell the time of plain SETs. In a cache that changes quickly, what is read is worth more.
+    """Record the key accesses of validated requests that this node has just executed."""
+    # A key's version already gives the time of a fast-path SET. In a cache with high churn, keys
+    # that were read should rank higher.
     if type(run) is PlainGets or (type(run) is PlainSets and uses.counts):
         uses.note(database, run.keys)
     elif type(run) is not PlainSets:
@@ -63,16 +65,17 @@ def note_run(uses: KeyUses, database: int, run: Sequence[Argv]) -> None:
 
 # MEMORY USAGE is about the key, and not about what it holds.
 _AS_THEY_ARE: Final = frozenset({"GET", "MGET", "MEMORY"})
-# Writes that answer what the key held; None: there was no such key. They are done by all nodes, and count there.
+# Writes that return the old value, or None on a miss. Every node applies and counts them.
 _ANSWER_THE_VALUE: Final = frozenset({"GETSET", "GETDEL", "GETEX"})
 
 
 def counting(
     command: Command, function: Callable[[Keyspace, Argv], Reply]
 ) -> Callable[[Keyspace, Argv], Reply]:
-    """The function of a command, or one that also counts what the command has read.
+    """Wrap a command function so that it counts hits and misses, if it reads keys.
 
-    It counts when the reply is there: a read that meets an expired key, or takes long, begins anew.
+    Counting happens after the reply is built, because a read that meets an expired key, or takes
+    long, is retried.
     """
     if command.name in _ANSWER_THE_VALUE:
 
@@ -101,7 +104,7 @@ def counting(
 
         def read_one(keys: Keyspace, argv: Argv) -> Reply:
             reply = function(keys, argv)
-            if type(reply) is bytes and reply:  # nobody reads that where there is no key
+            if type(reply) is bytes and reply:  # only an existing key gives such a reply
                 keys.moment.hits += 1
             else:
                 keys.note_look_up(argv[1])

@@ -1,8 +1,8 @@
-"""The table of all commands, and what it says of a request: its row, its keys, its words for others.
+"""The command table, and lookups on it: a request's spec, its keys, its redacted form.
 
-Everything else follows from a row: the way that a request takes (to the log, to the store, or
-neither), HELP, COMMAND, completion in the prompt, the rights that it needs, what others may see of
-it, and the members that have to know it first. The client library reads this table too.
+Everything else follows from a spec: the request path (to the log, to the store, or neither), HELP,
+COMMAND, completion in the prompt, ACL permissions, redaction, and the cluster level that it needs.
+The client library reads this table too.
 
 Nothing here needs a store, a connection or a clock.
 """
@@ -49,14 +49,14 @@ INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 REQUESTS: Final = {
     word: row for row in TABLE for word in (row.name.encode(), row.name.lower().encode())
 }
-# From here on all members know every command that there is.
+# From this cluster level on, all members support every command.
 COMMANDS_LEVEL: Final = max(row.level for row in TABLE)
 
 
 def lookup(argv: Argv) -> Command:
-    """The row of a request, which has one word at least.
+    """The spec of a request, which must not be empty.
 
-    Raises BadRequestError for an unknown command and for a wrong number of words.
+    Raises BadRequestError for an unknown command or wrong arity.
     """
     command = REQUESTS.get(argv[0]) or REQUESTS.get(argv[0].upper())
     if command is None:
@@ -88,19 +88,19 @@ _FULL_NAMES: Final = {
 
 
 def name_of(word: bytes) -> str:
-    """The command that a request's first word means, for counts; "UNKNOWN" if there is none.
+    """The canonical command name for statistics; "UNKNOWN" if there is no such command.
 
-    Clients can make up words without end, so none of those may be kept.
+    Clients can invent any number of names, so unknown ones must not be stored.
     """
     return _NAMES.get(word) or _NAMES.get(word.upper(), _UNKNOWN)
 
 
 def full_name_of(argv: Argv) -> str:
-    """The same with its subcommand, as Redis names it: ``CONFIG|GET``."""
+    """The command name with its subcommand, as Redis names it: ``CONFIG|GET``."""
     name = name_of(argv[0])
     if name not in _FULL_NAMES or len(argv) < 2:
         return name
-    # Made-up words are no subcommands: one with a line break would look like one more row in a list.
+    # Unknown subcommands are left out: one with a line break could forge a line in a listing.
     return _FULL_NAMES[name].get(argv[1].upper(), name)
 
 
@@ -113,12 +113,12 @@ def only_reads(command: Command, argv: Argv) -> bool:
 
 
 def has_write_subcommand(command: Command, argv: Argv) -> bool:
-    """Whether a request changes what is shared by its subcommand, as FUNCTION LOAD."""
+    """Whether a request's subcommand changes replicated state, as FUNCTION LOAD does."""
     return len(argv) > 1 and printable(argv[1]).upper() in command.write_subcommands
 
 
 def acting(argv: Argv) -> Argv:
-    """The command that does something: the one within SESSION DO, else ``argv`` itself."""
+    """The command inside SESSION DO, else ``argv`` itself."""
     if len(argv) > SESSION_WORDS and argv[0].upper() == b"SESSION":
         return argv[SESSION_WORDS:]
     return argv
@@ -146,7 +146,7 @@ def keys_of(command: Command, argv: Argv) -> list[bytes]:
 
 
 def wait_ms(argv: Argv) -> int | None:
-    """How long a request may wait for an element; 0: without end. None: it does not wait.
+    """How long a request may block; 0: forever; None: it does not block.
 
     Raises BadRequestError.
     """
@@ -155,7 +155,7 @@ def wait_ms(argv: Argv) -> int | None:
 
 
 def names_unix_time(argv: Argv) -> bool:
-    """Whether a checked write names the moment when a key expires, rather than its time to live."""
+    """Whether a validated write gives an expiry as Unix time, rather than as a TTL."""
     argv = acting(argv)
     row = REQUESTS.get(argv[0].upper())
     return row is not None and row.names_unix_time is not None and row.names_unix_time(argv)
@@ -166,7 +166,7 @@ _SECRET_SETTINGS: Final = frozenset((b"requirepass", b"masterauth", b"masteruser
 
 
 def without_secrets(argv: Argv) -> Argv:
-    """A request as others may see it: with no password in it."""
+    """A request with its passwords redacted, as other clients may see it."""
     if [word.upper() for word in argv[:2]] == [b"CONFIG", b"SET"]:
         pairs = pairwise(argv)
         hidden = (
@@ -176,13 +176,13 @@ def without_secrets(argv: Argv) -> Argv:
     name = name_of(argv[0])
     if name == "HELLO":
         return _hello_without_secrets(argv)
-    # What is no command may be AUTH with a slip of the pen.
+    # An unknown command may be a mistyped AUTH.
     shown = 1 if name == _UNKNOWN else COMMANDS[name].shown_words or len(argv)
     return [*argv[:shown], *[b"(redacted)"] * (len(argv) - shown)]
 
 
 def _hello_without_secrets(argv: Argv) -> Argv:
-    """From an option on that does not exist, nothing is shown: that may be AUTH with a slip of the pen."""
+    """Redact AUTH's arguments, and everything from an unknown option on: it may be a typo of AUTH."""
     shown = [*argv]
     at = 2
     while at < len(argv):
@@ -211,7 +211,7 @@ def crc16_slot(key: bytes) -> int:
 
 
 def help_rows(language: Literal["resp", "lines"]) -> dict[str, tuple[str, str]]:
-    """Usage and summary of each command of this language, by name."""
+    """Usage and summary of each command of this protocol, by name."""
     other = "lines" if language == "resp" else "resp"
     return {
         row.name: row.line_help if language == "lines" else (row.usage, row.summary)
@@ -221,7 +221,7 @@ def help_rows(language: Literal["resp", "lines"]) -> dict[str, tuple[str, str]]:
 
 
 def is_asked_for(name: str, words: Collection[str]) -> bool:
-    """Whether HELP with these words, in capitals, tells about a command: by its name or its group.
+    """Whether one of HELP's upper-case topics names this command or its group.
 
     SET is a command. So the group of that name is asked for as ``@SET``, as in redis-cli.
     """

@@ -1,14 +1,17 @@
-"""The requests of one client, in either language.
+"""Parses one client's requests, in RESP or the plain-text protocol.
 
-The first byte of a connection picks the language: ``*`` is RESP (Redis), anything else is lines.
-The exceptions end in CR LF. ``PING`` and ``AUTH ...``: health checks and redis-benchmark begin with them,
-and they expect Redis' answers. And a line with a quote that does not end, which is an error anyway.
+The first byte of a connection picks the protocol: ``*`` is RESP, anything else is plain text. There
+are exceptions, all ending in CR LF: ``PING`` and ``AUTH ...``, with which health checks and
+redis-benchmark begin and expect Redis' replies, and a line with an unclosed quote, which is an
+error anyway.
 
 Rule 1: nothing is allocated because a header claims it. Memory follows the bytes that came.
 Rule 2: the time is linear in the bytes, whatever the sender does.
-Rule 3: a faulty request is an item in its place, a KVError among the requests. After a fault that
-leaves no way to find the next request, ``broken`` is set: answer what there is, then close.
-Rule 4: an unauthenticated client has a small size limit, which ends with its login. The parser can't
+Rule 3: a malformed request becomes a KVError at its position among the requests. After an error
+that makes it impossible to find the next request, ``broken`` is set: answer what there is, then
+close.
+Rule 4: an unauthenticated client has a small size limit, which ends with its login. The parser
+can't
 know whether a login succeeds. So it pauses at a request beyond that limit until the requests before
 it are answered.
 
@@ -32,7 +35,7 @@ UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 
 
 class RequestParser(Parser):
-    """Takes the requests out of what one client sends."""
+    """Incremental parser of one client's requests, which detects the protocol."""
 
     def __init__(self, request_bytes_max: int) -> None:
         super().__init__()
@@ -41,7 +44,7 @@ class RequestParser(Parser):
         self._is_authenticated = True
         self._authenticated_bytes_max = request_bytes_max
         self._request_bytes_max, self._advice = request_bytes_max, ""
-        self._scanner: RequestScanner | LineScanner | None = None  # of that language
+        self._scanner: RequestScanner | LineScanner | None = None  # for that protocol
 
     def set_authenticated(self, is_authenticated: bool) -> None:
         """Choose the size limit for all requests that are not complete yet."""
@@ -62,10 +65,10 @@ class RequestParser(Parser):
         return bool(self._buffer) or (self._scanner is not None and self._scanner.is_amid_request)
 
     def take_whole(self, data: bytes) -> Sequence[list[bytes]]:
-        """The requests in ``data``, if it is nothing but whole, short ones in RESP.
+        """Fast path: the requests in ``data``, if all are complete, short and in RESP.
 
-        Otherwise none, and nothing is taken: use ``feed``. Most clients send such data, which is
-        taken apart here in a fraction of the time.
+        Otherwise returns none and consumes nothing: use ``feed``. Most clients send such data,
+        which is parsed here in a fraction of the time.
         """
         scanner = self._scanner
         if type(scanner) is not RequestScanner or self._buffer or scanner.is_amid_request:
@@ -117,9 +120,9 @@ class RequestParser(Parser):
     def end(self) -> list[Item]:
         """The last request, when the client has closed its side: the last line may lack its newline.
 
-        ``printf 'GET x' | nc`` sends such a line. So does a program that is killed in the middle of
-        one. ``SET balance 1000`` may have been meant as ``SET balance 1000000``, and nothing tells
-        the two cases apart. So such a line may ask, and not change anything.
+        ``printf 'GET x' | nc`` sends such a line. So does an application that is killed in the
+        middle of one. ``SET balance 1000`` may have been meant as ``SET balance 1000000``, and
+        nothing tells the two cases apart. So such a line may only read.
         """
         if self.broken or self.language == "resp" or not self._buffer:
             return []
@@ -128,7 +131,7 @@ class RequestParser(Parser):
 
 
 def _is_for_redis(line: bytes) -> bool:
-    """Whether the first line is one of the exceptions."""
+    """Whether the first line selects RESP although it does not begin with ``*``."""
     if line[-1:] != b"\r":
         return False
     try:

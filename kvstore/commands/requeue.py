@@ -1,4 +1,4 @@
-"""How what a blocking command has taken goes back to where it was."""
+"""Requeues the elements that a blocking command has popped."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PUSHES: Final = {b"LEFT": b"LPUSH", b"RIGHT": b"RPUSH"}
 
 
 def opposite(argv: Argv, reply: Reply) -> Argv:
-    """What undoes a request that has had this reply; nothing, if it has taken nothing for good."""
+    """The command that undoes a pop with this reply; empty if nothing was permanently removed."""
     name = name_of(argv[0])
     if name == "BLMOVE":
         return [b"LMOVE", *argv[2:0:-1], argv[4].upper(), argv[3].upper(), cast("bytes", reply)]
@@ -37,9 +37,9 @@ def opposite(argv: Argv, reply: Reply) -> Argv:
 
 
 def put_back(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
-    """Do what ``opposite`` has returned, and give each plain command that was done for it.
+    """Execute the result of ``undo_command``, and yield each ordinary command run, with its reply.
 
-    Does nothing where another type of value has come.
+    Does nothing if the key now holds another type.
     """
     with suppress(WrongTypeError):
         if argv[0] == b"LMOVE":

@@ -1,7 +1,9 @@
-"""The rows of the commands about the connection, the server and the cluster, and of those for the log alone.
+"""Specs of the connection, server and cluster commands, and of the internal log commands.
 
-Their functions are in ``kvstore/service/`` and ``kvstore/state/store.py``, which the client library does not
-import. Commands on keys are declared with their functions: see ``kvstore/data/engine/command_declaration.py``.
+Their functions are in ``kvstore/service/`` and ``kvstore/state/store.py``, which the client library
+does not
+import. Commands on keys are declared with their functions: see
+``kvstore/data/engine/command_declaration.py``.
 """
 
 from __future__ import annotations
@@ -225,39 +227,39 @@ TABLE: Final = (
 # or for a client that has ended a transaction.
 INTERNAL_TABLE: Final = (
     _transaction("EXEC basis count [condition ...] [command ...]", -3, "write", NONE, _OURS,
-                 "Does commands together, see kvstore/state/transactions.py.",
+                 "Executes commands atomically, see kvstore/state/transactions.py.",
                  level=4),
     _server("SYSTEM name version text", 4, "write", NONE, _OURS,
-            "Sets what the cluster knows beside its data, such as a user, if it has this "
+            "Sets a system key, such as a user, if it has this "
             "version.",
             level=4),
     _scripting("JOB name text", 3, "write", NONE, _OURS,
-               "Asks the primary for what a client at another node wants, see kvstore/state/forwarded_scripts.py.",
+               "Forwards a script request to the primary, see kvstore/state/forwarded_scripts.py.",
                level=6),
     _scripting("CALLED name text", 3, "write", NONE, _OURS,
-               "Tells what the scripts of a job have called, see kvstore/state/forwarded_scripts.py.",
+               "Reports the commands that a script request has called, see kvstore/state/forwarded_scripts.py.",
                level=7),
     _scripting("ANSWER name count [reply ...] [EXEC ...]", -3, "write", NONE, _OURS,
-               "Ends a job: what it came to, and what it has written.",
+               "Completes a script request with its replies and its writes.",
                level=6),
     _generic("DELIVER name command ...", -3, "write", NONE, _OURS,
-             "Does a blocking command, see kvstore/state/unacked_pops.py.",
+             "Executes a blocking pop, see kvstore/state/unacked_pops.py.",
              level=6),
     _generic("DELIVERED name [name ...]", -2, "write", NONE, _OURS,
-             "Forgets what would undo these.",
+             "Acknowledges deliveries, and drops their undo commands.",
              level=6),
     _generic("UNREAD name undo ...", -3, "write", NONE, _OURS,
-             "Keeps again what would undo this.",
+             "Records an unacknowledged pop again, with its undo command.",
              level=6),
     _generic("REQUEUE name", 2, "write", NONE, _OURS,
-             "Puts back what a client has not got.",
+             "Requeues an unacknowledged pop.",
              level=6),
     _server("CLOCK offset", 2, "write", NONE, _OURS,
             "How many milliseconds Unix time is ahead of cluster time."),
     _server("LEVEL level version", 3, "write", NONE, _OURS,
-            "Raises the level that the members have agreed on."),
+            "Raises the cluster level."),
     _server("RENEW revision", 2, "write", NONE, _OURS,
-            "Begins a new life of the data, with revisions that no earlier life can have "
+            "Begins a new incarnation of the data, with revisions that no earlier one can have "
             "reached."),
 )
 # fmt: on

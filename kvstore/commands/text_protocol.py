@@ -1,17 +1,17 @@
-"""The line language, for people with ``nc``.
+"""The plain-text protocol, for people with ``nc``.
 
     SET city {"name": "Berlin"}     {"status": "OK", "key": "city", "version": 1766000000000000}
     GET city                        {"status": "OK", "key": "city", "value": {"name": "Berlin"}, ...}
 
-A *request* is words between blanks. Double quotes and the brackets of a JSON document may hold
-blanks. SET and CAS take the rest of the line as their value, as it is.
+A *request* is arguments separated by blanks. Double quotes and the brackets of a JSON document may
+contain blanks. SET and CAS take the rest of the line verbatim as their value.
 
 A *reply* has ``"status"``: OK, NOT_FOUND, or ERROR with ``"code"`` and ``"message"``. A stored
 value that is JSON stands in it as JSON, any other as text; bytes that are not UTF-8 as ``{"base64":
 ...}``.
 
-No I/O. The line that comes in is split here, and the line that goes out is made here;
-``kvstore/commands/request_parser.py`` and ``kvstore/server/connection.py`` call it.
+No I/O. This module splits request lines and encodes reply lines, for
+``kvstore/commands/request_parser.py`` and ``kvstore/server/connection.py``.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ Fields = Mapping[str, object]
 
 # ---- Requests ------------------------------------------------------------------------------------
 
-# The requests whose last argument is the rest of the line, with the number of words before it. They
-# may stand in a SESSION DO.
+# The commands whose last argument is the rest of the line, with the number of arguments before it.
+# They may be nested in SESSION DO.
 _WORDS_BEFORE_REST: Final = {
     name.encode(): row.line_rest for name, row in registry.COMMANDS.items() if row.line_rest
 }
@@ -65,7 +65,7 @@ _TAKES_REST = re.compile(
 )
 _QUOTED: Final = rb'"((?:\\.|[^"\\])*+)"(?=\s|\Z)'
 _WORD = re.compile(_QUOTED + rb'|[^\s"]\S*+', re.DOTALL)
-# The same for people who know redis-cli or a shell: a word may stand in single quotes too.
+# Like ``_ARG``, but also with single quotes, as in redis-cli or a shell.
 TYPED_WORD: Final = re.compile(
     _QUOTED + rb"""|'((?:\\'|[^'])*+)'(?=\s|\Z)|[^\s"']\S*+""", re.DOTALL
 )
@@ -82,7 +82,7 @@ _STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]', re.DOTALL)
 
 
 class LineScanner:
-    """Finds the requests in what a client sends, as ``RequestScanner`` does in Redis' protocol."""
+    """Incremental scanner of plain-text requests, the counterpart of ``RequestScanner``."""
 
     bytes_needed = 0  # always a newline
     is_amid_request = False  # a line is taken whole
@@ -130,10 +130,11 @@ class LineScanner:
 
 
 def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
-    """The words of a request; none for a blank line.
+    """Split a request line into arguments; none for a blank line.
 
-    The value of SET and CAS begins at the second byte after the last word before it. Raises
-    BadRequestError for quotes that don't close, and HangUpError. ``is_typed``: at the prompt.
+    The value of SET and CAS begins at the second byte after the preceding argument. Raises
+    BadRequestError for unclosed quotes, and HangUpError. ``is_typed``: the line comes from the
+    prompt.
     """
     refuse_browser(line)
     argv: list[bytes] = []
@@ -146,12 +147,14 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
             return argv
         word = (TYPED_WORD if is_typed else _WORD).match(line, at)
         if word is None:
-            raise BadRequestError("unbalanced quotes: a word in quotes ends with its quote")
+            raise BadRequestError(
+                "unbalanced quotes: a quoted argument must end with its closing quote"
+            )
         end = word.end()
         if may_hold_documents and _DOCUMENT_START.match(line, at):
             document_end = _document_end(line, at)
-            # After a word that only began like a document, no other is looked for: the time would
-            # not be linear.
+            # After a token that only began like a document, stop looking for documents: the time
+            # would not be linear.
             may_hold_documents = document_end is not None
             end = document_end or end
         argv.append(_meant(word, is_typed) if word.lastindex else line[at:end])
@@ -167,14 +170,14 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
 
 
 def _meant(word: re.Match[bytes], is_typed: bool) -> bytes:
-    """The text of a word in quotes. In single ones only these can be escaped, as in Redis."""
+    """The text of a quoted argument. In single quotes only the quote can be escaped, as in Redis."""
     if word.lastindex == 2:
         return word[2].replace(rb"\'", b"'")
     return unescape(_JSON_ESCAPE.sub(_as_hex_escapes, word[1]) if is_typed else word[1])
 
 
 def _as_hex_escapes(escape: re.Match[bytes]) -> bytes:
-    """An escape that only JSON has, as those of its bytes. Any other stays as it is."""
+    """Rewrite a JSON-only escape as hex escapes of its bytes. Other escapes are kept."""
     if not escape[1]:
         return escape[0]
     char = json.loads(b'"%s"' % escape[1])
@@ -183,7 +186,7 @@ def _as_hex_escapes(escape: re.Match[bytes]) -> bytes:
 
 
 def _document_end(line: bytes, at: int) -> int | None:
-    """Where the brackets that open at ``at`` are closed; None if a word can't end there."""
+    """The end of the JSON document that opens at ``at``; None if an argument can't end there."""
     depth = 0
     for token in _STRING_OR_BRACKET.finditer(line, at):
         depth += {b"{": 1, b"[": 1, b"}": -1, b"]": -1}.get(token[0], 0)
@@ -195,19 +198,19 @@ def _document_end(line: bytes, at: int) -> int | None:
 
 # ---- Values --------------------------------------------------------------------------------------
 
-# How much of one reply is looked at for JSON. While Python's json reads or writes, no other thread
-# runs: for about 0.1 s a MiB, and for a value of 64 MiB longer than a leader may be silent.
+# How much of one reply is parsed as JSON. Python's json holds the GIL for about 0.1 s a MiB: for a
+# value of 64 MiB, longer than a leader may be silent.
 JSON_BYTES_MAX: Final = 1024 * 1024
 
 
 class JSONText(str):
-    """JSON that is ready to stand in a line."""
+    """Text that is already encoded as JSON."""
 
     __slots__ = ()
 
 
 def line_value(reply: Reply) -> JSONText:
-    """A reply, or a part of one, as a line shows it.
+    """Encode a reply, or an element of one, as JSON.
 
     A stored value that is JSON stands there as it was stored; only line breaks between its parts
     become blanks. All others are text, and so is JSON in a reply of more than JSON_BYTES_MAX. A
@@ -265,7 +268,7 @@ def _stands_as_json(text: str) -> bool:
 
 
 def line_key(key: bytes) -> object:
-    """A key as a line shows it: always text, even if it looks like JSON; or base64 as above."""
+    """A key for a reply line: text, even if it looks like JSON; a base64 object if not UTF-8."""
     try:
         return key.decode()
     except UnicodeDecodeError:
@@ -387,7 +390,7 @@ def _help(argv: Argv, reply: Reply, revision: int) -> Fields:
 # By command. All others answer {"status": "OK", "value": ...}.
 _REPLIES: Final[Mapping[str, Callable[[Argv, Reply, int], Fields]]] = {
     "SET": _set,
-    "GET": _get,  # which is done as GETS, as a line tells the version too
+    "GET": _get,  # executed as GETS, because the reply includes the version
     "GETS": _get,
     "DEL": _delete,
     "DELETE": _delete,

@@ -1,1 +1,1 @@
-"""What does a key hold, and how does it change?"""
+"""The data types, their commands, and the storage engine."""

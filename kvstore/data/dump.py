@@ -1,4 +1,4 @@
-"""DUMP and RESTORE: values in Redis' format, with a checksum behind them.
+"""DUMP and RESTORE: values in Redis' format, followed by a checksum.
 
     type and value, see ``kvstore/data/rdb/serialization.py`` | version of the format (2 bytes) | CRC-64 (8 bytes)
 
@@ -31,14 +31,15 @@ from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, USERS_LEVEL
 commands: Final = Commands("generic", level=6)
 
 VERSION: Final = 10  # of the format, as Redis 7.0 writes it
-# For all nodes hold still while one reads the elements: some 30 ms a MiB.
+# Every node stalls while it parses the elements: some 30 ms a MiB.
 DUMP_BYTES_MAX: Final = 32 * 1024 * 1024
 _MEMORY_FACTOR: Final = 4  # a value takes less than so many times the memory of its dump
 _ELEMENT_BYTES: Final = 32  # of a string, that take as long as one element of a collection
 _TRAILER_BYTES: Final = 10
 # Of a RESTORE that all members can do from level 4 on.
 OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
-# The first byte of a dump is its type: see ``kvstore/data/rdb/serialization.py``. Members of version 0.5.0 know those up to this.
+# The first byte of a dump is its type: see ``kvstore/data/rdb/serialization.py``. Version 0.5.0
+# knows the types up to this one.
 LAST_OLD_DUMP: Final = b"\x19"
 
 # ---- Dumps ---------------------------------------------------------------------------------------
@@ -50,13 +51,13 @@ def encode_dump(content: Content) -> bytes:
 
 
 def with_trailer(data: bytes) -> bytes:
-    """With the version and the checksum."""
+    """Append the format version and the checksum."""
     data += VERSION.to_bytes(2, "little")
     return data + crc64(data).to_bytes(8, "little")
 
 
 def without_trailer(data: bytes) -> bytes:
-    """Raises BadRequestError if the checksum is wrong."""
+    """Verify and strip the trailer. Raises BadRequestError if the checksum is wrong."""
     checksum = int.from_bytes(data[-8:], "little")
     if len(data) < _TRAILER_BYTES or crc64(data[:-8]) != checksum:
         raise BadRequestError("DUMP payload version or checksum are wrong")
@@ -141,7 +142,7 @@ def parse_restore(argv: Argv) -> RestoreOptions:
             and rated in {b"", option}
             and (rating := next(rest, None)) is not None
         ):
-            # They say which keys a cache may forget first. This one begins anew with all keys.
+            # Eviction hints are validated and ignored: a restored key starts afresh.
             rated = option
             _check_rating(option, parse_int(rating))
         else:
@@ -183,7 +184,7 @@ def _level_of(argv: Argv) -> int:
     parse_restore,
     check=check_restore,
     level_of=_level_of,
-    names_unix_time=lambda argv: True,  # a dump may hold such moments
+    names_unix_time=lambda argv: True,  # a dump may hold absolute expiries
     also="dangerous",
 )
 @commands.write(
@@ -192,7 +193,7 @@ def _level_of(argv: Argv) -> int:
     parse_restore,
     check=check_restore,
     level_of=_level_of,
-    names_unix_time=lambda argv: True,  # a dump may hold such moments
+    names_unix_time=lambda argv: True,  # a dump may hold absolute expiries
     also="dangerous",
 )
 def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) -> Reply:

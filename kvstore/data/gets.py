@@ -1,7 +1,7 @@
-"""GETS: all that a key holds, of whatever type, with its version.
+"""GETS: a key's whole value, of any type, with its version.
 
-The line language shows it as JSON: a hash as an object, a list and a set as arrays, a sorted set as an
-object of scores, and a stream as its entries in time.
+The plain-text protocol shows it as JSON: a hash as an object, a list and a set as arrays, a sorted
+set as an object of scores, and a stream as its entries in order.
 """
 
 from __future__ import annotations

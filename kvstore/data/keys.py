@@ -1,4 +1,4 @@
-"""The commands on keys and their time to live."""
+"""Generic commands on keys and their expiry."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def keys_(keys: Keyspace, pattern: bytes) -> Reply:
 
 
 def _expired_matches(keys: Keyspace, matches: Matcher) -> set[bytes]:
-    """The keys that match, and are stored beyond their deadline. Raises ExpiredKeysError."""
+    """The stored keys that match but have expired. Raises ExpiredKeysError."""
     return {key for key in keys.overdue() if matches(key) and keys.get(key) is None}
 
 
@@ -267,7 +267,7 @@ def copy(keys: Keyspace, key: bytes, new_key: bytes, options: CopyOptions) -> Re
 
 
 def databases_of(argv: Argv) -> Sequence[int]:
-    """Those that a checked request names. Raises BadRequestError."""
+    """The database numbers that a validated request names. Raises BadRequestError."""
     match argv[0].upper():
         case b"COPY":
             return (parse_copy(argv).database or 0,)
@@ -301,7 +301,7 @@ def move(keys: Keyspace, key: bytes, number: int) -> Reply:
 def _copy(
     keys: Keyspace, key: bytes, target: Keyspace, new_key: bytes, event: str, replace: bool = False
 ) -> int:
-    """1, or 0 if there is nothing to copy or the new key is taken."""
+    """Copy a key; returns 1, or 0 if it is missing or the new key exists."""
     if (target, new_key) == (keys, key):
         raise BadRequestError("source and destination objects are the same")
     value, deadline = keys.get(key), keys.deadline(key)
@@ -376,7 +376,7 @@ def check_flush(argv: Argv) -> None:
 def flushall(keys: Keyspace, _: None) -> Reply:
     """Deletes every key of every database.
 
-    Client sessions stay: a FLUSHALL that comes again must find that it was done.
+    Client sessions stay: a retried FLUSHALL must find that it was already applied.
     """
     for database in keys.databases:
         if len(database):
@@ -403,10 +403,10 @@ PURGED_FIELDS_MAX: Final = 2000  # by one PURGE, as no command may take long
 
 @internal.write("PURGE [key deadline ...]", "kv-0.1")
 def purge(keys: Keyspace, words: Argv) -> Reply:
-    """Deletes keys whose deadline is still the given one and has passed.
+    """Deletes keys whose expiry is still the given one and has passed.
 
-    So a PURGE does no harm if it comes late, or twice, or from a former primary. Of hashes it removes
-    the fields that have expired: some of them, if they are many, and the next PURGE the rest.
+    So a PURGE is harmless if it comes late, twice, or from a former primary. From hashes it removes
+    the expired fields: if there are many, the next PURGE removes the rest.
     """
     count = fields = 0
     for key, deadline in zip(words[::2], words[1::2], strict=True):
@@ -426,7 +426,7 @@ def version(keys: Keyspace, key: bytes) -> Reply:
 
 @internal.write("EVICT key version", "kv-0.1", level=4)
 def evict(keys: Keyspace, argv: Argv) -> Reply:
-    """Deletes a key that still has this version, to make room."""
+    """Evicts a key that still has this version, to free memory."""
     key = argv[1]
     if keys.get(key) is None or keys.version(key) != int(argv[2]):
         return 0
@@ -472,7 +472,7 @@ def expiretime(keys: Keyspace, key: bytes) -> Reply:
 
 
 def _deadline_unix_ms(keys: Keyspace, key: bytes) -> int:
-    """When a key expires, in Unix time; otherwise as ``_left_ms``."""
+    """When a key expires, in Unix time; -1 and -2 as in ``_ttl_ms``."""
     if _left_ms(keys, key) < 0:
         return _left_ms(keys, key)
     return (keys.deadline_ms(key) or 0) + keys.moment.clock_offset_ms

@@ -1,4 +1,4 @@
-"""How Redis 7.0 would hold a value with its default settings: what OBJECT ENCODING answers.
+"""OBJECT ENCODING: the encoding that Redis 7.0 would use for a value, with default settings.
 
 It follows from what the value is now. Redis also remembers: a hash that once was large stays a
 hashtable there.
@@ -27,7 +27,7 @@ from kvstore.protocol.arguments import canonical_int
 _EMBEDDED_BYTES_MAX: Final = 44
 _ALWAYS: Final = {LONG_STRING: b"raw", LIST: b"quicklist", STREAM: b"stream"}
 
-# A small map is packed: up to so many names, and words of so many bytes.
+# Redis packs a map with up to this many names, and strings of up to this many bytes.
 _NAMES_MAX: Final = {HASH: 512, EXPIRING_HASH: 512, SET: 512, SORTED_SET: 128}
 _WORD_BYTES_MAX: Final = 64
 # No packed one has larger blocks, so there is no need to read the elements of any that has.
@@ -35,7 +35,7 @@ _PACKED_BYTES_MAX: Final = 256 * 1024
 
 
 def encoding_of(blocks: Blocks, value: Value) -> bytes:
-    """The word for it."""
+    """Redis' name for the encoding of a value."""
     if isinstance(value, bytes):
         if canonical_int(value) is not None:
             return b"int"

@@ -1,4 +1,4 @@
-"""SORT: the elements of a list, set or sorted set in order, or what other keys hold for them.
+"""SORT and SORT_RO, on lists, sets and sorted sets.
 
 There is no locale: ALPHA compares bytes, on every node alike.
 """
@@ -34,8 +34,8 @@ class SortOptions(NamedTuple):
     ``key->field``.
     """
 
-    by: bytes | None = None  # the pattern of what is compared; without a ``*``: nothing is
-    gets: tuple[bytes, ...] = ()  # the patterns of what the result has in the place of an element
+    by: bytes | None = None  # the pattern of the sort keys; without a ``*``: do not sort
+    gets: tuple[bytes, ...] = ()  # the patterns whose values replace each element in the result
     start: int = 0
     limit: int = -1  # less than 0: all
     is_descending: bool = False
@@ -58,13 +58,13 @@ class SortOptions(NamedTuple):
         return self.by is None or b"*" in self.by
 
     def part(self, length: int) -> slice:
-        """Which of so many elements are asked for."""
+        """The slice that LIMIT selects from ``length`` elements."""
         start = min(max(self.start, 0), length)
         return slice(start, length if self.limit < 0 else min(start + self.limit, length))
 
 
 def sort_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
-    """Each option of a SORT, with the words that belong to it."""
+    """Each option of a SORT, with its arguments."""
     return options_of(argv[2:], {b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1})
 
 
@@ -117,7 +117,7 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
 
     SORT_RO: Like SORT, but can only read.
     """
-    if options.reads_others:  # which the store's frozen copy would lack
+    if options.reads_others:  # which the store's snapshot would lack
         length = len(_collection(keys, key))
         count = length if options.is_sorting else len(range(length)[options.part(length)])
         look_ups = count * len(options.key_patterns)
@@ -129,7 +129,7 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
 
 
 def _frozen(keys: Keyspace, key: bytes, options: SortOptions, look_ups: int) -> Keyspace:
-    """A frozen copy with all keys to which the patterns lead."""
+    """A snapshot with all keys that the patterns refer to."""
     if len(keys) < _COPIED_PER_LOOK_UP * look_ups:
         return keys.frozen_whole()
     elements = _elements(keys, key, SortOptions() if options.is_sorting else options)
@@ -213,7 +213,7 @@ def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes]:
 
 
 def _reader(keys: Keyspace, pattern: bytes) -> Callable[[bytes], bytes | None]:
-    """Finds what stands where the pattern of a BY or GET leads from an element."""
+    """A function that returns the value that a BY or GET pattern gives for an element."""
     if b"*" not in pattern:
         return (lambda element: element) if pattern == b"#" else (lambda element: None)
     before, after, field = _split_pattern(pattern)

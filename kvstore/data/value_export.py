@@ -1,4 +1,4 @@
-"""All that a key holds, as plain elements, and back into the store."""
+"""Converts stored values to and from the ``RdbValue`` types, for DUMP, RESTORE and exports."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kvstore.version import STREAM_CLAIMS_LEVEL
 
 
 def read_content(keys: Keyspace, value: Value) -> Content:
-    """All elements of a value that a key holds."""
+    """A stored value with all its elements, as an ``RdbValue``."""
     if isinstance(value, bytes):
         return value
     parts = unpack(value)
@@ -57,7 +57,7 @@ def read_content(keys: Keyspace, value: Value) -> Content:
 
 
 def write_content(keys: Keyspace, content: Content) -> Value:
-    """A value with these elements, for a key to hold. It has blocks of its own."""
+    """Build a value to store from an ``RdbValue``. It gets its own blocks."""
     match content:
         case bytes():
             return content

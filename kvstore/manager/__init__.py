@@ -1,1 +1,1 @@
-"""How are nodes started, watched and changed? Through their processes and client ports."""
+"""The cluster manager: starts, monitors and changes nodes, through processes and client ports."""

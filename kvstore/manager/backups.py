@@ -1,8 +1,8 @@
 """Receives and checks backups.
 
-A node answers ``BACKUP`` with a line of JSON, then its state in pieces: 4 bytes with the length of
-a piece, then the piece. A length of 0 ends them. After ``BACKUP WHOLE`` the entries that the node
-has in its log but has not applied follow in the same form.
+A node answers ``BACKUP`` with a line of JSON, then its state in chunks, each after a 4-byte length.
+A length of 0 ends them. After ``BACKUP WHOLE`` the node's unapplied log entries follow in the same
+form.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def verify(path: Path) -> str:
 
 
 def receive(source: Address, path: Path, progress: Report, *, whole: bool) -> str:
-    """Write a node's backup to ``path``; what it holds, in words.
+    """Write a node's backup to ``path``; returns a description of it.
 
     ``whole`` adds the entries that the node has not applied. Raises ManagerError, and then ``path``
     is as it was.

@@ -1,8 +1,8 @@
-"""Certificates for TLS, and the authority that signs them.
+"""Creates and renews TLS certificates, and the CA that signs them.
 
-In the directory stand the authority's certificate and key, and a folder for each host with all that
-its nodes need. A second call renews what the folders hold, and the authority in time. The nodes take
-renewed files without a restart.
+The directory holds the CA's certificate and key, and a folder for each host with all that its nodes
+need. A second call renews the folders' files, and the CA when it is due. Nodes pick up renewed
+files without a restart.
 
     ca.pem, ca-key.pem     the authority. Keep its key where no node is
     HOST/ca.pem            copy this folder to the host
@@ -31,7 +31,7 @@ from kvstore.reporting import ManagerError, Report
 from raft.storage.disk import write_new
 
 AUTHORITY_DAYS: Final = 3650
-CERTIFICATE_DAYS: Final = 397  # some programs refuse longer ones
+CERTIFICATE_DAYS: Final = 397  # some clients refuse longer ones
 CLIENT: Final = "client"
 
 
@@ -67,10 +67,10 @@ def make(directory: Path, hosts: Sequence[str], report: Report = print) -> None:
 def _authority(
     directory: Path, report: Report
 ) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    """The authority: new, as it is, or renewed if what it signs now would outlive it.
+    """Load the CA, create it, or renew it if a certificate signed now would outlive it.
 
-    A renewed one has the same name and key. So whoever has the old certificate believes what the new one
-    signs, and the other way round, until the old one ends. Nothing depends on the order of the copies.
+    A renewed CA has the same name and key. So the old certificate validates what the new one signs,
+    and vice versa, until the old one expires. The order in which files are copied does not matter.
     """
     certificate_path, key_path = directory / "ca.pem", directory / "ca-key.pem"
     former = b""  # stays in the file, so that nodes can tell when clients need the new one
@@ -199,7 +199,7 @@ def _pem_of(key: PrivateKeyTypes) -> bytes:
 
 
 def _write(path: Path, data: bytes) -> None:
-    """Whole or not at all: a node may read the file at any moment. Only its owner may read it."""
+    """Write atomically, as a node may read the file at any time. Only its owner may read it."""
     draft = path.with_name(f"{path.name}.new")
     write_new(draft, [data])
     draft.replace(path)

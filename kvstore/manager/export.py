@@ -1,6 +1,7 @@
-"""All data as lines of JSON, and back.
+"""Exports all data as JSON lines, and imports from a file or a running Redis.
 
-An export is made of a backup, so it is the state of one moment, with all databases. Each line is a key:
+An export is made from a backup, so it is a consistent snapshot of all databases. Each line is a
+key:
 
     {"key": "user:1", "value": {"name": "Ann"}}         a JSON document, as it is spelled
     {"key": "greeting", "text": "hello"}                any other text
@@ -8,7 +9,8 @@ An export is made of a backup, so it is the state of one moment, with all databa
     {"key": "jobs", "list": ["a", "b"]}                 a collection, see ``kvstore/client/json_values.py``
     {..., "database": 3, "expires_ms": 1797850757000}   if it is not 0; if it expires, in Unix time
 
-``kvstore/client/json_lines.py`` reads these lines, for ``--action import`` and ``example_client.py --load``.
+``kvstore/client/json_lines.py`` reads these lines, for ``--action import`` and ``example_client.py
+--load``.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from raft.storage.disk import create, sync, sync_directory
 
 
 def export(source: Address, path: Path, progress: Report) -> str:
-    """Write all data of a node as lines to ``path``; what it holds, in words. Raises ManagerError."""
+    """Write a node's data to ``path`` as JSON lines; returns a summary. Raises ManagerError."""
     state = path.with_name(f"{path.name}.state")
     partial = path.with_name(f"{path.name}.partial")
     try:
@@ -110,11 +112,10 @@ def _document(value: bytes) -> str | None:
 def take_over(
     source: str, nodes: Sequence[Address], login: Login, report: Report, *, force: bool = False
 ) -> None:
-    """Bring in the keys of the running Redis that a URL names, of its ``dump.rdb``, or a file of lines.
+    """Import from a running Redis that a URL names, from a ``dump.rdb``, or from JSON lines.
 
-    See ``kvstore/manager/migration/redis_import.py`` for ``force``. It also takes a dump that is older than the log
-    beside it. Raises ManagerError, also if something was left
-    out.
+    See ``kvstore/manager/migration/redis_import.py`` for ``force``. It also accepts a dump that is
+    older than the append-only file beside it. Raises ManagerError, also if something was left out.
     """
     path = Path(source)
     if "://" not in source and path.is_dir():

@@ -1,4 +1,4 @@
-"""The record of this host's nodes. It has their names, ports, flags and directories.
+"""The record of this host's nodes: their names, ports, flags and directories.
 
 ``cluster.json`` in the data directory records them. A node is recorded before its process starts,
 so that no process is ever forgotten. ``cluster.lock`` keeps other managers out meanwhile.
@@ -46,7 +46,7 @@ OWN_FLAGS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One node: its name, its addresses and its files."""
+    """A node on this host: its name, its addresses and its files."""
 
     node_id: str
     listen_host: str
@@ -54,7 +54,7 @@ class Node:
     peer_port: int
     home: Path  # the data directory of the cluster; the node's log and pid file are here
     directory: Path  # the node's own data
-    in_memory: bool  # ``directory`` is lost when the process ends
+    in_memory: bool  # ``directory`` is lost when the process exits
     flags: tuple[str, ...]  # the server flags that differ from node to node
     learner: bool  # never votes
     http_port: int | None = None
@@ -64,7 +64,7 @@ class Node:
 
     @property
     def role(self) -> str:
-        """What it is unless it is elected."""
+        """The node's role unless it is elected."""
         return "WITNESS" if self.witness else "LEARNER" if self.learner else "SECONDARY"
 
     @property
@@ -106,7 +106,7 @@ class Node:
             return None  # damaged is not empty: the node itself will say what is wrong
 
     def holds_data(self) -> bool:
-        """Whether the node belongs to a cluster already, and so must not found or join another."""
+        """Whether the node belongs to a cluster already, and so must not bootstrap or join another."""
         return self.cluster_id() != ""
 
     def hides_data(self) -> bool:
@@ -114,7 +114,7 @@ class Node:
         return self.in_memory and (self.home / self.node_id / "identity.json").exists()
 
     def clean_up(self) -> None:
-        """Remove what an ended process leaves behind, but not its data on disk."""
+        """Remove what an exited process leaves behind, but not its data on disk."""
         self.pid_file.unlink(missing_ok=True)
         if self.in_memory:
             shutil.rmtree(self.directory, ignore_errors=True)
@@ -127,7 +127,7 @@ class Node:
         if lock.exists():
             if (file := _locked(lock)) is None:
                 raise ManagerError(
-                    f"{lock.parent} is in use by a node that this program has not started: stop it first (pid "
+                    f"{lock.parent} is in use by a node that this manager has not started: stop it first (pid "
                     f"{lock.read_text().strip()})"
                 )
             file.close()
@@ -140,7 +140,7 @@ class Node:
 
 
 def _locked(path: Path) -> TextIO | None:
-    """The file, locked until it is closed; None if another process has it."""
+    """Open and lock a file until it is closed; None if another process holds the lock."""
     path.parent.mkdir(parents=True, exist_ok=True)
     file = path.open("a")
     with suppress(BlockingIOError, FileNotFoundError):
@@ -188,7 +188,7 @@ class Record:
     base_port: int
     nodes: Mapping[str, NodeRecord]  # by node id
     server_args: tuple[str, ...] = ()  # the flags that all nodes were last started with
-    # Where a restore puts the old data, until it has founded its cluster. Meanwhile there is no
+    # Where a restore puts the old data until it has bootstrapped its cluster. Meanwhile there is no
     # cluster id, and nodes refuse to start with what is here.
     aside: str = ""
 
@@ -199,7 +199,7 @@ class Record:
             record = json.loads(path.read_bytes())
             if (version := record.get("format", 1)) != RECORD_FORMAT:
                 raise ManagerError(
-                    f"{path} has format {version}, but this program knows format {RECORD_FORMAT} "
+                    f"{path} has format {version}, but this version knows format {RECORD_FORMAT} "
                     "only: use the version that wrote it, or another --data-dir"
                 )
             records = {
@@ -247,17 +247,17 @@ def write_durably(path: Path, fields: Mapping[str, object]) -> None:
 
 
 def environment() -> dict[str, str]:
-    """The variables that nodes get."""
-    # The others tell clients how to get in. A server would take some of them for its own settings.
+    """The environment variables for node processes."""
+    # The login variables are for clients. A server would take some of them for its own settings.
     return {name: text for name, text in os.environ.items() if name not in LOGIN_VARIABLES}
 
 
 class LocalNodes:
-    """The recorded nodes, or, before a cluster is founded, the nodes that it will have.
+    """The recorded nodes, or, before the cluster is bootstrapped, the nodes that it will have.
 
-    ``base_port=None`` takes the recorded port, or free ones. With ``witness`` the last new node is one.
-    Raises ConfigError if the nodes would
-    refuse their settings, and ManagerError if these contradict the record.
+    ``base_port=None`` takes the recorded port, or free ones. With ``witness`` the last new node is
+    a witness. Raises ConfigError if the nodes would refuse their settings, and ManagerError if
+    these contradict the record.
     """
 
     def __init__(
@@ -303,7 +303,7 @@ class LocalNodes:
         self.record = Record.load(self.record_path)
         self._held_args = merged_flags(self.record.server_args if self.record else (), ())
         self._server_args = self._held_args
-        if self._given_args is not None:  # without a word, they take all flags away
+        if self._given_args is not None:  # an empty list removes all flags
             held = self._held_args if self._given_args else ()
             self._server_args = merged_flags(held, self._given_args)
         if self.record is None:
@@ -326,7 +326,7 @@ class LocalNodes:
 
     @contextmanager
     def exclusively(self, wait_s: float = LOCK_TIMEOUT_S) -> Iterator[None]:
-        """Keep other managers out, and read what they have recorded.
+        """Lock out other managers, and reload the record.
 
         Raises ClusterBusyError if another manager is still at work after ``wait_s``.
         """
@@ -346,7 +346,7 @@ class LocalNodes:
                 yield
             finally:
                 if is_new and list(self.data_dir.iterdir()) == [lock]:
-                    lock.unlink()  # nothing came of it
+                    lock.unlink()  # nothing was created
                     self.data_dir.rmdir()
 
     def node(self, node_id: str) -> Node:
@@ -360,10 +360,10 @@ class LocalNodes:
     def command_of(
         self, node: Node, *, founds: bool = False, restore_from: Path | None = None
     ) -> list[str]:
-        """The server's arguments for this node. A node that founds may begin with a backup."""
-        # A founder waits for the answers of all nodes in --join, and here the others start after
-        # it. Without --join a node asks the default ports. So a founder gets its own address, and
-        # so does a single node.
+        """The server's arguments for this node. A bootstrapping node may start from a backup."""
+        # A bootstrapping node waits for the answers of all nodes in --join, and here the others
+        # start after it. Without --join a node asks the default ports. So it gets its own address,
+        # and so does a single node.
         others = [other for other in self.nodes if other != node and not founds] or [node]
         join = ",".join(str(other.address) for other in others)
         return [
@@ -379,7 +379,7 @@ class LocalNodes:
 
     @property
     def restore_places(self) -> tuple[Path, Path]:
-        """Where the nodes leave what a restore to a moment needs: their data, and their backups."""
+        """The directories that a point-in-time restore needs: the nodes' data, and their backups."""
         flags = [f"--data-dir={self.data_dir / 'node1'}", *self._server_args]
         return self.data_dir, parse_settings(flags, environment()).backup_to
 
@@ -393,7 +393,7 @@ class LocalNodes:
         return f"Flags of all nodes: {shlex.join(self._server_args) or 'none'}"
 
     def check_flags(self, *, may_change: bool) -> None:
-        """Raises ConfigError if nodes would refuse the flags, or ManagerError if others hold now."""
+        """Raises ConfigError for invalid flags, ManagerError if the running nodes have others."""
         if not may_change and self._server_args != self._held_args:
             raise ManagerError(
                 f"the running nodes have other flags ({shlex.join(self._held_args) or 'none'}). To give "
@@ -401,7 +401,7 @@ class LocalNodes:
             )
         check_files(parse_settings(self._server_args, {}))
 
-    # ---- Nodes that come ----
+    # ---- Adding nodes ----
 
     def grow(self) -> None:
         """Record new nodes until there are as many as the caller asked for."""
@@ -441,8 +441,9 @@ class LocalNodes:
         given = {"node-id": node_id, "port": port, "peer-port": peer_port}
         flags = [f"--{name}={value}" for name, value in given.items()]
         settings = parse_settings([*flags, *self._server_args], {})
-        # The login of these nodes, and not of others that this process has asked before. Where nobody
-        # has founded a cluster, it is the caller's own, for nodes that this directory does not know.
+        # Use the login of these nodes, not of others that this process has asked before. Where no
+        # cluster was bootstrapped, use the caller's own, for nodes that this directory does not
+        # know.
         is_ours = self.record is not None or bool(self._server_args)
         use_login(Login.of(settings) if is_ours else Login.from_environment())
         directory = settings.data_dir
@@ -498,7 +499,7 @@ class LocalNodes:
         return node.set_aside(why)
 
     def founded(self, cluster_id: str) -> None:
-        """Record that these nodes are a cluster."""
+        """Record that these nodes form the cluster with this id."""
         assert self._base_port is not None
         record = Record(cluster_id, self._base_port, self._node_records(), self._server_args)
         if record != self.record:
@@ -517,13 +518,14 @@ class LocalNodes:
 
     @property
     def aside(self) -> Path | None:
-        """Where the old data is, or goes, while a restore has founded no cluster yet."""
+        """Where the old data is, or goes, while a restore has not bootstrapped its cluster."""
         return self.data_dir / self.record.aside if self.record and self.record.aside else None
 
     def set_all_aside(self) -> None:
-        """Make room for a restored cluster. Raises ManagerError if somebody uses a directory.
+        """Move the old data aside for a restore. Raises ManagerError if a directory is in use.
 
-        The record comes first: from then on ``put_all_back`` undoes this, wherever it was interrupted.
+        The record is written first: from then on ``roll_back_restore`` undoes this, wherever it was
+        interrupted.
         """
         assert self._base_port is not None
         aside = _unused(self.data_dir / "before-restore")
@@ -545,7 +547,7 @@ class LocalNodes:
         sync_directory(self.data_dir)
 
     def put_all_back(self) -> None:
-        """Undo ``set_all_aside``: no new cluster was founded. The record goes last."""
+        """Undo ``move_all_aside``, as no new cluster was bootstrapped. The record goes last."""
         assert self.aside is not None
         aside = self.aside
         aside.mkdir(exist_ok=True)
@@ -554,7 +556,7 @@ class LocalNodes:
             directory = self.data_dir / node.node_id
             if (kept := aside / node.node_id).exists():
                 if directory.exists():
-                    shutil.rmtree(directory)  # of a node that was about to found the cluster
+                    shutil.rmtree(directory)  # of a node that was about to bootstrap the cluster
                 kept.rename(directory)
                 with suppress(OSError):
                     directory.rmdir()  # there was none
@@ -569,7 +571,7 @@ class LocalNodes:
         self.load()
 
     def has_old_data(self) -> bool:
-        """Whether ``put_all_back`` would bring a cluster with data back."""
+        """Whether ``roll_back_restore`` would bring back a cluster with data."""
         assert self.aside is not None
         places = (self.aside, self.data_dir)
         return any(
@@ -584,7 +586,7 @@ class LocalNodes:
     def _save(self, records: Mapping[str, NodeRecord]) -> None:
         assert self.record is not None
         self._count = None  # from now on the record says how many nodes there are
-        # The first one founds the cluster after a restore, which no witness can.
+        # The first node bootstraps the cluster after a restore, which a witness can't.
         in_order = dict(sorted(records.items(), key=lambda item: (item[1].witness, item[1].port)))
         self.record = replace(self.record, nodes=in_order)
         self.record.save(self.record_path)

@@ -1,12 +1,12 @@
-"""Starts, watches, changes and stops the nodes of this host.
+"""``ClusterManager``: starts, monitors, changes and stops the nodes of this host.
 
-Rule 1: a cluster is founded once. ``--primary`` is given to node1 only while no cluster is recorded
-in the data directory and no node directory holds data. A node that has lost its directory joins
-again; it never founds a second cluster.
+Rule 1: a cluster is bootstrapped once. ``--primary`` is given to node1 only while no cluster is
+recorded in the data directory and no node directory holds data. A node that has lost its directory
+joins again; it never bootstraps a second cluster.
 Rule 2: the nodes outlive the manager. When a start fails, only what it has started for a new
 cluster is stopped.
-Rule 3: a restore is done when its first node has founded the new cluster. If it ends before, however it
-ends, the old data comes back. No node starts in between.
+Rule 3: a restore is complete when its first node has bootstrapped the new cluster. If it stops
+before that, for any reason, the old data comes back. No node starts in between.
 
 Files in the data directory: ``node1/`` (the node's own), ``node1.log`` (its output), ``node1.pid``
 (from the start of its process until an orderly stop), ``cluster.json``, ``cluster.lock``.
@@ -46,13 +46,13 @@ BASE_PORT_DEFAULT: Final = 6379
 SERVER_SCRIPT: Final = Path(__file__).resolve().parents[2] / "kv_store_server.py"
 STOP_TIMEOUT_S: Final = 10.0  # as long as Docker waits before it kills
 TAKE_BACK_TIMEOUT_S: Final = 10.0
-RESTORED_NAME: Final = "restored.backup"  # of a past moment, until there is a cluster with it
+RESTORED_NAME: Final = "restored.backup"  # of a point-in-time restore, until its cluster exists
 NOT_RUNNING: Final = "The cluster is not running."
 OUTGOING_PORTS_FROM: Final = 32768  # the default on Linux
 
 
 class NodeError(ManagerError):
-    """One node cannot go on as it is."""
+    """A failure of one node."""
 
     def __init__(self, node: Node, message: str) -> None:
         super().__init__(f"{node.node_id} {message}")
@@ -67,12 +67,12 @@ class RemovedError(NodeError):
 
 
 class ClusterManager(ClusterOperator):
-    """The cluster of one data directory. For one thread; a lock keeps other managers out.
+    """Manages the cluster of one data directory. Not thread-safe; a lock keeps other managers out.
 
-    ``nodes`` and ``base_port`` say how to found the cluster. Later the record says what there is,
-    and ``start`` adds nodes if there are fewer than ``nodes``. ``base_port=None`` takes free ports.
-    With ``witness`` the last of the new nodes is one. ``server_args`` go to every node. Raises ConfigError
-    if the nodes would refuse their settings.
+    ``nodes`` and ``base_port`` say how to bootstrap the cluster. Later the record says what there
+    is, and ``start`` adds nodes if there are fewer than ``nodes``. ``base_port=None`` takes free
+    ports. With ``witness`` the last new node is a witness. ``server_args`` go to every node. Raises
+    ConfigError if the nodes would refuse their settings.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class ClusterManager(ClusterOperator):
 
     @property
     def is_founded(self) -> bool:
-        """Whether a cluster was founded in this data directory."""
+        """Whether a cluster was bootstrapped in this data directory."""
         return self._local.record is not None
 
     def check_founded(self) -> None:
@@ -145,7 +145,7 @@ class ClusterManager(ClusterOperator):
         return ""
 
     def _status_locked(self) -> ClusterStatus:
-        """The status without another look at the record."""
+        """The status, without reloading the record."""
         with ThreadPoolExecutor(len(self.nodes), thread_name_prefix="ask") as pool:
             seen = list(pool.map(self._processes.look, self.nodes))
         return survey(seen, self._local.record.cluster_id if self._local.record else None)
@@ -164,7 +164,7 @@ class ClusterManager(ClusterOperator):
 
     @contextmanager
     def _exclusively(self, report: Report) -> Iterator[None]:
-        """Keep other managers out. First end a restore that was interrupted."""
+        """Lock out other managers, and first resolve an interrupted restore."""
         with self._local.exclusively():
             self._end_restore(report)
             yield
@@ -193,8 +193,7 @@ class ClusterManager(ClusterOperator):
         started: list[Node] = []
         try:
             for node in missing:
-                # After a restart nobody knows yet who will be elected. Name node1, as at the
-                # founding.
+                # After a restart nobody knows yet who will be elected. Name node1, as at bootstrap.
                 first = len(missing) == count and node is self.nodes[0]
                 role = "PRIMARY" if first else node.role
                 report(f"Starting {node.node_id} on port {node.port} ({role})...")
@@ -226,7 +225,7 @@ class ClusterManager(ClusterOperator):
         self._tell_flags(report)
 
     def _tell_flags(self, report: Report) -> None:
-        """Say which flags hold, if they were given, and where the page is that they may open."""
+        """Report the flags, if any were given, with warnings and the URL of the status page."""
         if self._local.flags_told:
             report(self._local.flags_told)
         if self.nodes[0].in_memory and (warning := logout_warning(os.getuid())):
@@ -237,7 +236,7 @@ class ClusterManager(ClusterOperator):
             report(f"See the cluster at {pages[0]}")
 
     def _spawn(self, node: Node, *, founds: bool = False, restore_from: Path | None = None) -> int:
-        """Start the node's process; its pid."""
+        """Start the node's process; returns its pid."""
         arguments = self._local.command_of(node, founds=founds, restore_from=restore_from)
         self._local.remember_flags()
         return self._processes.start(node, [self._python, str(self.server_script), *arguments])
@@ -283,7 +282,7 @@ class ClusterManager(ClusterOperator):
             )
 
     def _check_may_start(self, missing: Sequence[Node]) -> bool:
-        """Whether node1 founds the cluster. Raises ManagerError if a start is bound to fail."""
+        """Whether node1 bootstraps the cluster. Raises ManagerError if a start is bound to fail."""
         self._check_data()
         for node in missing:
             for port, users in ((node.port, "clients"), (node.peer_port, "peers")):
@@ -319,7 +318,7 @@ class ClusterManager(ClusterOperator):
     # ---- Waiting for nodes ----
 
     def _await_founded(self, node: Node, deadline: float, progress: Report) -> None:
-        """Wait until the first node has founded its cluster, and record the cluster."""
+        """Wait until the first node has bootstrapped the cluster, and record the cluster."""
         while not (cluster_id := self._processes.look(node).cluster_id):
             self._check_alive((node,))
             progress(f"{node.node_id} creates the cluster")
@@ -341,7 +340,7 @@ class ClusterManager(ClusterOperator):
     def _await_ready(
         self, nodes: Sequence[Node], deadline: float, progress: Report
     ) -> ClusterStatus:
-        """``await_ready`` for these nodes, which also ends when one of them dies."""
+        """``await_ready`` for these nodes, which also fails when one of them exits."""
 
         def check(status: ClusterStatus) -> None:
             self._check_alive(nodes)
@@ -490,8 +489,8 @@ class ClusterManager(ClusterOperator):
     ) -> None:
         """Start one more node, on the next free port, and wait until it is a voter.
 
-        With ``learner`` it never votes: then wait until it has caught up. A ``witness`` has no data.
-        Raises ManagerError if it fails, and takes the node back.
+        With ``learner`` it never votes: then wait until it has caught up. A ``witness`` has no
+        data. On failure, removes the node again and raises ManagerError.
         """
         self.check_founded()
         with self._exclusively(report):
@@ -518,7 +517,7 @@ class ClusterManager(ClusterOperator):
                 raise
 
     def remove(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
-        """Remove a member from the cluster, end its process, and set its directory aside."""
+        """Remove a member from the cluster, stop its process, and move its directory aside."""
         with self._exclusively(report):
             if not self.is_founded and (stranger := self.status().stranger):
                 raise ManagerError(
@@ -574,11 +573,11 @@ class ClusterManager(ClusterOperator):
                 report(self._forget(node))
 
     def _forget(self, node: Node) -> str:
-        """End a removed node and take it off the record. Says where its data is now."""
+        """Stop a removed node and take it off the record. Returns where its data is now, as text."""
         self._processes.end([node], silent)
         aside = self._local.forget(node, "removed")
         kept = f"its data is kept in {aside}" if aside else "it had no data on disk"
-        return f"{node.node_id} has ended; {kept}."
+        return f"{node.node_id} has exited; {kept}."
 
     # ---- Restore ----
 
@@ -589,7 +588,7 @@ class ClusterManager(ClusterOperator):
         report: Report = print,
         progress: Report = silent,
     ) -> None:
-        """Found a new cluster that begins with a backup.
+        """Bootstrap a new cluster from a backup.
 
         Raises ManagerError if an old cluster has data here; with ``force`` that is set aside.
         """
@@ -610,7 +609,7 @@ class ClusterManager(ClusterOperator):
             report(f"Cluster {self._local.record.cluster_id} has {found}.")
 
     def _end_restore(self, report: Report, *, is_repeated: bool = False) -> None:
-        """If a restore was interrupted, keep its cluster if it was founded, or else the old one.
+        """After an interrupted restore, keep its cluster if it was bootstrapped, else the old one.
 
         Raises ManagerError if there is neither, unless the restore is repeated anyway.
         """
@@ -618,7 +617,7 @@ class ClusterManager(ClusterOperator):
             return
         founder = self.nodes[0]
         if not self._restored_cluster():
-            self._processes.end([founder], silent)  # it may be about to found the cluster
+            self._processes.end([founder], silent)  # it may be about to bootstrap the cluster
         if not is_repeated:
             (self.data_dir / RESTORED_NAME).unlink(missing_ok=True)
         if cluster_id := self._restored_cluster():
@@ -641,11 +640,11 @@ class ClusterManager(ClusterOperator):
             )
 
     def _restored_cluster(self) -> str | None:
-        """The cluster that a restore has founded without noting it, if it came so far."""
+        """The id of the cluster that a restore has bootstrapped but not recorded, if any."""
         founder, aside = self.nodes[0], self._local.aside
         if aside is None or (aside.exists() and not (aside / founder.node_id).exists()):
             return None  # what is in its place is the old data
-        # Not by a question: a node that hangs would seem to have founded nothing.
+        # Read the disk rather than ask: a node that hangs would seem to have bootstrapped nothing.
         is_there = not founder.in_memory or self._processes.find(founder)
         return replace(founder, in_memory=False).cluster_id() if is_there else None
 
@@ -657,9 +656,10 @@ class ClusterManager(ClusterOperator):
         report: Report = print,
         progress: Report = silent,
     ) -> None:
-        """The same with the state of a past moment. ``places`` have what is left of the nodes.
+        """Bootstrap a new cluster with the state at time ``at`` (point-in-time recovery).
 
-        Without ``places`` they are this cluster's own.
+        ``places`` are the directories with the nodes' data and backups; by default, this cluster's
+        own.
         """
         past = PastState(places or self._local.restore_places, at, report, progress)
         self._check_may_restore(force)  # before it is made, which may take long
@@ -671,7 +671,7 @@ class ClusterManager(ClusterOperator):
         finally:
             path.unlink(missing_ok=True)
             with suppress(OSError):
-                self.data_dir.rmdir()  # nothing came of it
+                self.data_dir.rmdir()  # nothing was created
 
     def _check_may_restore(self, force: bool) -> None:
         running = [node.node_id for node in self.nodes if self._processes.find(node)]
@@ -699,7 +699,7 @@ class ClusterManager(ClusterOperator):
     # ---- Single nodes, for tests and demonstrations ----
 
     def start_node(self, node_id: str) -> int:
-        """Start a node that does not run, without waiting for it; the pid of its process."""
+        """Start a node that does not run, without waiting for it; returns its pid."""
         with self._local.exclusively():
             node = self.node(node_id)
             if process := self._processes.find(node):
@@ -707,7 +707,7 @@ class ClusterManager(ClusterOperator):
             return self._spawn(node)
 
     def kill_node(self, node_id: str) -> None:
-        """SIGKILL: the node ends at once, as in a crash. Its pid file stays."""
+        """SIGKILL: the node dies at once, as in a crash. Its pid file stays."""
         self._processes.kill(self.node(node_id), self._running(node_id))
 
     def suspend(self, node_id: str) -> None:
@@ -745,7 +745,7 @@ class ClusterManager(ClusterOperator):
                 show(status)
 
     def watch(self) -> list[str]:
-        """Look at every process once, restart what is due, and say what was done."""
+        """Check every process once, restart those that are due, and return the events."""
         with suppress(ClusterBusyError), self._local.exclusively(wait_s=0):
             return [event for node in self.nodes for event in self._watch_locked(node)]
         return []  # another manager starts or stops nodes now: one that is missing has not failed

@@ -1,4 +1,4 @@
-"""Asks a node through its client port, as ``nc`` does."""
+"""Sends single commands to a node's client port, in the plain-text protocol."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class RefusedError(ManagerError, ValueError):
 
 
 class LoginError(RefusedError):
-    """The node does not let this program in; the text names the variable that has to change."""
+    """The node refuses the login; the text names the variable that has to change."""
 
     def __init__(self, message: str, hint: str | None = None) -> None:
-        """Without a ``hint``, the node's own words tell what it wants."""
+        """Without a ``hint``, one is derived from the node's message."""
         super().__init__(AccessError.code, message)
         self.args = (f"{message.rstrip('.')}{_hint(message) if hint is None else hint}",)
 
@@ -110,7 +110,7 @@ def current_login() -> Login:
 
 
 def connect(address: Address, timeout_s: float) -> socket.socket:
-    """A connection to a node on which one may ask it something.
+    """Connect to a node, and log in.
 
     Raises OSError, or ManagerError if the node does not let us in.
     """

@@ -1,7 +1,8 @@
-"""``--action restore --at``: the data as it was at any moment of the past.
+"""Point-in-time recovery: ``--action restore --at``.
 
-``kvstore/state/point_in_time.py`` finds and makes the state of that moment. It becomes a backup, from which a
-new cluster is founded, or single keys of it are put back into a cluster that runs.
+``kvstore/state/point_in_time.py`` finds and rebuilds the state at that time. The state becomes a
+backup, from which a new cluster is bootstrapped, or single keys of it are restored into a running
+cluster.
 """
 
 from __future__ import annotations
@@ -51,11 +52,11 @@ from raft.storage.disk import sync_directory
 from raft.storage.wal_format import CorruptLogError, DataDirError
 
 SCAN_KEYS: Final = 1000
-CLOCK_STEPS_MS: Final = 1000  # a deadline that differs by less is the same
+CLOCK_STEPS_MS: Final = 1000  # expiries that differ by less count as equal
 
 
 class PastState:
-    """The state of one moment, which was found but not made yet."""
+    """A planned restore: the backup and the log for a point in time, found but not replayed yet."""
 
     def __init__(
         self,
@@ -65,11 +66,11 @@ class PastState:
         progress: Report,
         endpoints: Sequence[Address] = (),
     ) -> None:
-        """``places`` have the backups, and the data directories of nodes.
+        """``directories`` have the backups, and the data directories of nodes.
 
-        If those are a minority, the running cluster is asked: at ``endpoints``, or at the addresses in
-        the log. Says which moment is meant. Raises ManagerError if it is not covered, ConfigError if ``at`` is
-        no moment.
+        If those nodes are a minority, the running cluster is asked: at ``endpoints``, or at the
+        addresses in the log. Reports the time that ``at`` means. Raises ManagerError if it is not
+        covered, ConfigError if ``at`` is invalid.
         """
         now = datetime.now(UTC).astimezone()
         try:
@@ -101,7 +102,7 @@ class PastState:
             raise self._failed(error) from error
 
     def write(self, path: Path, report: Report) -> None:
-        """Make a backup of it. Raises ManagerError."""
+        """Replay the log, and write the state as a backup. Raises ManagerError."""
         replay = self._replay()
         partial = path.with_name(f"{path.name}.partial")
         try:
@@ -120,7 +121,7 @@ class PastState:
         _tell(replay, report)
 
     def load(self, report: Report) -> KeyValueStore:
-        """The same in memory. Raises ManagerError."""
+        """Replay the log into a store in memory. Raises ManagerError."""
         replay = self._replay()
         try:
             header, store = self._base.load()
@@ -144,7 +145,7 @@ class PastState:
                     latest = f"The latest moment that these files alone can restore: --at '{shown(certain_ms)}'"
             return ManagerError(
                 f"{error}.\n{self._unconfirmed}.\nOr name the data directories of more nodes too: "
-                f"--from DIR,DIR\n{latest}.\nIf the other nodes are gone for good, save all that this "
+                f"--from DIR,DIR\n{latest}.\nIf the other nodes are permanently gone, save all that this "
                 f"disk has: see {manual.LOST_QUORUM}"
             )
         if isinstance(error, GapError):
@@ -194,7 +195,7 @@ def _find(
 
 
 def _older_backup(places: Sequence[Path], pasts: Iterable[Past], unix_ms: int) -> str:
-    """What to do if a backup from before the moment is good enough; "" if there is none."""
+    """Advice on backups from before that time; "" if there is none."""
     ours = [base for past in pasts for base in past.bases if base.path and base.unix_ms <= unix_ms]
     if ours:
         path = max(ours, key=lambda base: base.unix_ms).path
@@ -224,7 +225,7 @@ def _covered(pasts: Iterable[Past], unix_ms: int) -> str:
 
 
 def _tell(replay: Replay, report: Report) -> None:
-    """What helps a person to see whether it is the right moment."""
+    """Report the writes around the restore point, so that the operator can check it."""
     if (write := replay.largest) is not None:
         report(
             f"Before it, {write.commands} deleted {write.keys:,} of {write.keys_before:,} keys. To go back to "
@@ -245,7 +246,7 @@ def put_back(
     report: Report,
     progress: Report,
 ) -> None:
-    """Set the keys that match to what they were, by the writes of any client.
+    """Restore the matching keys to their past values, through ordinary client writes.
 
     Raises ManagerError, also if a key could not be set.
     """
@@ -289,7 +290,7 @@ def _put_page_back(
     done: Counter[str],
     refused: list[str],
 ) -> None:
-    """Set those of these keys that are different now. Raises KVError."""
+    """Restore the keys of a page that differ now. Raises KVError."""
     asked = [(word, key) for key in page for word in ("DUMP", "PEXPIRETIME")]
     replies = iter(client.execute_many(asked))
     now_ms = unix_ms(datetime.now(UTC))
@@ -322,14 +323,14 @@ def _put_page_back(
 
 
 def _is_same(content: Content, dump: Reply) -> bool:
-    """Whether DUMP has answered this. Raises KVError."""
+    """Whether the reply of DUMP has this value. Raises KVError."""
     if isinstance(dump, KVError) and not isinstance(dump, TooLargeError):
         raise dump
     return isinstance(dump, bytes) and in_order(decode_dump(dump)) == in_order(content)
 
 
 def _is_same_time(expires_ms: int, now: Reply) -> bool:
-    """Whether PEXPIRETIME has answered this, but for what the members' clocks were set meanwhile."""
+    """Whether the reply of PEXPIRETIME is this expiry, allowing for clock corrections."""
     if not isinstance(now, int) or (now > 0) != (expires_ms > 0):
         return False
     return now < 0 or abs(now - expires_ms) < CLOCK_STEPS_MS

@@ -1,4 +1,4 @@
-"""The processes of the nodes: started, found again, watched, ended.
+"""Starts, finds, inspects and stops the processes of local nodes.
 
 Rule 1: a process is recognized by its pid *and* its start time, never by its name.
 Rule 2: nodes outlive the manager that starts them: each gets a session of its own, writes its
@@ -45,7 +45,7 @@ STABLE_S: Final = 60.0
 
 
 class Processes:
-    """The processes of the nodes on this host. For one thread, except ``look``."""
+    """The processes of the nodes on this host. For one thread, except ``inspect``."""
 
     def __init__(self, spawn: Spawn, clock: Callable[[], float], stop_timeout_s: float) -> None:
         self._spawn = spawn
@@ -54,10 +54,12 @@ class Processes:
         # All by node id. Children are the processes started here: only their exit status is known.
         self._children: dict[str, psutil.Popen] = {}
         self._log_offsets: dict[str, int] = {}  # where the output of the last start begins
-        self._watched: dict[str, psutil.Process] = {}  # kept: CPU is measured between two looks
+        self._watched: dict[
+            str, psutil.Process
+        ] = {}  # kept: CPU is measured between two calls of ``inspect``
 
     def start(self, node: Node, command: Sequence[str]) -> int:
-        """Start the node's process; its pid."""
+        """Start the node's process; returns its pid."""
         node.log.parent.mkdir(parents=True, exist_ok=True)
         with node.log.open("ab") as log:
             self._log_offsets[node.node_id] = log.seek(0, os.SEEK_END)
@@ -81,17 +83,19 @@ class Processes:
         try:
             fields = json.loads(node.pid_file.read_bytes())
             process = psutil.Process(fields["pid"])
-            # A process that has ended and is not reaped yet has no command line.
+            # A process that has exited and is not reaped yet has no command line.
             is_node = matches(process, fields) and f"--node-id={node.node_id}" in process.cmdline()
         except (OSError, ValueError, KeyError, TypeError, psutil.Error):
             return None
         if not is_node:
             return None
-        self._children.pop(node.node_id, None)  # ours has ended, and another manager started this
+        self._children.pop(
+            node.node_id, None
+        )  # ours has exited, and another manager started this one
         return process
 
     def exit_status(self, node: Node) -> int | None:
-        """How the node's process ended; None if that is not known.
+        """The exit status of the node's process; None if it is not known.
 
         A process that another manager started is no child of ours. It leaves its exit status in a
         file if it must not be started again.
@@ -111,7 +115,7 @@ class Processes:
         with node.log.open("rb") as file:
             file.seek(max(offset, file.seek(0, os.SEEK_END) - LOG_BYTES_READ))
             lines = file.read().decode(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
-        return "\n    ".join([f"The end of {node.log}:", *(lines or ["(it said nothing)"])])
+        return "\n    ".join([f"The end of {node.log}:", *(lines or ["(no output)"])])
 
     def of_program(self, script: Path) -> list[str]:
         """All processes of this host that run ``script``, described for a person."""
@@ -121,10 +125,10 @@ class Processes:
             if str(script) in (process.info["cmdline"] or ())
         ]
 
-    # ---- End ----
+    # ---- Stopping ----
 
     def end(self, nodes: Sequence[Node], report: Report) -> None:
-        """End the processes with SIGTERM, and with SIGKILL after the time-out or a Ctrl-C."""
+        """Stop the processes with SIGTERM, and with SIGKILL after the timeout or a Ctrl-C."""
         try:
             for node in nodes:
                 if process := self.find(node):
@@ -142,7 +146,7 @@ class Processes:
                 node.clean_up()
 
     def kill(self, node: Node, process: psutil.Process) -> None:
-        """SIGKILL: the node ends at once, as in a crash. Its pid file stays."""
+        """SIGKILL: the node dies at once, as in a crash. Its pid file stays."""
         with suppress(psutil.NoSuchProcess):
             process.kill()
         self._await_end((node,))
@@ -161,7 +165,7 @@ class Processes:
     # ---- Any thread, for different nodes ----
 
     def look(self, node: Node) -> NodeRow:
-        """The node's row in the status: what its process uses, and what it answers."""
+        """The node's status: its process's resource usage, and its reply to STATUS."""
         host, port = node.reached_at
         seen = NodeRow(
             node.node_id,
@@ -181,7 +185,7 @@ class Processes:
                     pid=process.pid,
                     alive=True,
                     memory_bytes=process.memory_info().rss,
-                    # Measured since the last look. The first look gives 0: then measure a moment.
+                    # Measured since the last call. The first call gives 0: then sample briefly.
                     cpu_percent=known.cpu_percent() or known.cpu_percent(interval=CPU_SAMPLE_S),
                     problem="does not answer",
                 )
@@ -220,7 +224,7 @@ def _has_released(node: Node) -> bool:
 
 
 def ending(status: int | None) -> str:
-    """How a process ended, in words; None stands for a status that is not known."""
+    """Describe an exit status; None stands for one that is not known."""
     if status is None:
         return "ended"
     return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
@@ -258,10 +262,10 @@ def matches(process: psutil.Process, fields: Mapping[str, object]) -> bool:
 
 @dataclass(slots=True)
 class Restarts:
-    """When a node that died starts again: at once, then after 1, 2, 4 ... 30 s.
+    """The backoff for restarting a node that died: at once, then after 1, 2, 4 ... 30 s.
 
-    The pause grows while the node keeps dying soon after its start, so that a node that cannot run
-    does not fill the disk with its log. It begins anew after the node has run for ``STABLE_S``.
+    The delay grows while the node keeps dying soon after its start, so that a node that cannot run
+    does not fill the disk with its log. It is reset after the node has run for ``STABLE_S``.
     """
 
     pause_s: float = 0.0  # before the next restart
@@ -270,7 +274,7 @@ class Restarts:
     given_up: bool = False
 
     def died(self, now: float) -> float:
-        """Note the death; the pause before the restart."""
+        """Record that the node died; returns the delay before its restart."""
         if now - self.started >= STABLE_S:
             self.pause_s = 0.0
         pause_s, self.pause_s = self.pause_s, min(BACKOFF_S_MAX, max(1.0, 2 * self.pause_s))

@@ -23,9 +23,10 @@ POLL_S: Final = 0.1
 
 
 def confirm(past: Past, endpoints: Sequence[Address], reread: Callable[[], Past]) -> Past:
-    """The same past, read again, with all writes up to now confirmed by its cluster.
+    """Reread the local history, with all writes up to now confirmed by the running cluster.
 
-    The nodes are asked at ``endpoints``, or else at the addresses that the log has. Raises ManagerError
+    The nodes are asked at ``endpoints``, or else at the addresses that the log has. Raises
+    ManagerError
     with the reason if the cluster can't confirm it.
     """
     primary, term, index = _last_committed_entry(past.cluster_id, _addresses(past, endpoints))
@@ -41,7 +42,7 @@ def confirm(past: Past, endpoints: Sequence[Address], reread: Callable[[], Past]
 
 
 def nodes_covering(past: Past, endpoints: Sequence[Address], unix_ms: int) -> list[str]:
-    """The nodes whose machines have a backup and the log for this moment, with their addresses."""
+    """The nodes whose machines have a backup and the log for this time, with their addresses."""
     try:
         if past.last_membership().has_quorum(past.members):
             return []  # the cluster is on this machine

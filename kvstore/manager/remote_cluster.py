@@ -1,4 +1,4 @@
-"""Operates a cluster on any hosts, through its client ports.
+"""``ClusterOperator``: operates a cluster on any hosts, through its client ports.
 
 One node that answers is enough: it names the other members. Nothing here needs a node's process or
 files; ``kvstore/manager/manager.py`` adds what can be done on the nodes' own host.
@@ -33,8 +33,8 @@ TRANSFER_TIMEOUT_S: Final = 15.0  # for as long a busy primary is asked again
 REFUSED_FOR_NOW: Final = ("BUSY", "NO_PRIMARY", "NOT_PRIMARY")
 POLL_S: Final = 0.1
 WATCH_S: Final = 0.5
-# Under load no secondary is ever level with the primary. A node lags if it needs longer than this
-# to apply what was committed when it was first looked at.
+# Under load no secondary is ever fully caught up. A node lags if it needs longer than this to apply
+# what was committed at the first check.
 LAG_S: Final = 1.0
 
 
@@ -64,7 +64,7 @@ class ClusterOperator:
 
     @property
     def nodes(self) -> tuple[Node, ...]:
-        """The nodes whose processes and files are in reach: none, where only ports are."""
+        """The nodes whose processes and files are local: none for a remote cluster."""
         return ()
 
     def check_founded(self) -> None:
@@ -84,7 +84,7 @@ class ClusterOperator:
         return replace(status, nodes=tuple(sorted(nodes, key=lambda node: node.node_id)))
 
     def _settled(self, look: Callable[[], ClusterStatus]) -> ClusterStatus:
-        """The status. If nothing is served though most nodes answer, that may pass: look again."""
+        """The status. If most nodes answer but the cluster does not serve, wait for an election."""
         deadline = self._clock() + ELECTION_S
         while not (status := look()).healthy and self._clock() < deadline:
             if 2 * sum(node.role is not None for node in status.nodes) <= len(status.nodes):
@@ -93,7 +93,7 @@ class ClusterOperator:
         return status
 
     def judged_status(self) -> ClusterStatus:
-        """The status with its flaws. Takes up to LAG_S longer, to tell a lag from a busy moment."""
+        """The status with its flaws. Takes up to LAG_S longer, to tell lag from a brief burst."""
         status = self.status()
         committed, deadline = status.committed, self._clock() + LAG_S
         while status.lags(committed) and self._clock() < deadline:
@@ -109,7 +109,7 @@ class ClusterOperator:
         within_s: float | None = None,
         check: Callable[[ClusterStatus], object] = lambda _: None,
     ) -> ClusterStatus:
-        """Wait until these nodes (None: all members) are ready: see ``ClusterStatus.missing``.
+        """Wait until these nodes (None: all members) are ready: see ``ClusterStatus.unready_reasons``.
 
         ``check`` sees each status, and may raise an error to end the wait. Raises ManagerError when
         the time is over.
@@ -121,8 +121,7 @@ class ClusterOperator:
             check(status)
             missing = status.missing(committed, node_ids)
             if not missing and not committed:
-                # The goal has to stand still: under load no secondary is ever level with the
-                # primary.
+                # Fix the goal: under load no secondary is ever fully caught up.
                 committed = status.committed
                 missing = status.missing(committed, node_ids)
             if not missing:
@@ -191,7 +190,7 @@ class ClusterOperator:
         report(f"{status.primary} is the primary now, in place of {old}.")
 
     def remove(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
-        """Remove a member from the cluster; its process then ends by itself."""
+        """Remove a member from the cluster; its process then exits by itself."""
         status = self._need_primary()
         is_here = any(node.node_id == node_id for node in self.nodes)
         if status.member(node_id) is None and not is_here:
@@ -285,9 +284,7 @@ class ClusterOperator:
 
     def backup(self, path: Path, report: Report = print, progress: Report = silent) -> None:
         """Write the primary's state to a file."""
-        survivor = (
-            ". If most nodes are lost for good, save the data of a surviving node with --from-node"
-        )
+        survivor = ". If most nodes are permanently lost, save the data of a surviving node with --from-node"
         status = self._need_primary(survivor)
         assert status.primary is not None
         source = status.row(status.primary).address
@@ -303,7 +300,7 @@ class ClusterOperator:
 
     @property
     def restore_places(self) -> Sequence[Path]:
-        """Where this host may have data of nodes and their backups."""
+        """The local directories that may have nodes' data and backups."""
         return ()
 
     def put_back(
@@ -314,22 +311,22 @@ class ClusterOperator:
         report: Report = print,
         progress: Report = silent,
     ) -> None:
-        """Set the keys that match to what they were at a past moment."""
+        """Restore the matching keys to their values at time ``at``."""
         nodes = [row.address for row in self._need_primary().with_data]
         past = PastState(places or self.restore_places, at, report, progress, self._endpoints)
         point_in_time.put_back(past, pattern, nodes, current_login(), report, progress)
 
     def take_over(self, source: str, report: Report = print, *, force: bool = False) -> None:
-        """Copy the strings of a running Redis, which the URL ``source`` names, or a file of lines."""
+        """Import from a running Redis, which the URL ``source`` names, or from a file."""
         nodes = [row.address for row in self._need_primary().with_data]
         export.take_over(source, nodes, current_login(), report, force=force)
 
     def move(self, target: str, report: Report = print, *, only_look: bool = False) -> None:
-        """Bring all keys to the store that the URL names, and let programs go on there."""
+        """Migrate all keys to the store that the URL names, and redirect applications to it."""
         migrate.move(target, self._source(), report, only_look=only_look)
 
     def move_back(self, target: str, report: Report = print) -> None:
-        """Serve the keys here again, if nothing was written there."""
+        """Undo a migration, if nothing was written to the target."""
         migrate.move_back(target, self._source(), report)
 
     def _source(self) -> Source:

@@ -1,7 +1,8 @@
-"""The status of a cluster, as seen from outside.
+"""The status of a cluster, collected from its nodes' client ports.
 
 ``STATUS`` tells how a node is, ``CLUSTER`` which other members there are. The primary of the
-highest term decides who belongs to the cluster and who votes. ``kvstore/manager/status_table.py`` shows the result
+highest term decides who belongs to the cluster and who votes. ``kvstore/manager/status_table.py``
+shows the result
 to people.
 """
 
@@ -24,7 +25,7 @@ NOT_JOINED: Final = "no node that answers has joined a cluster yet"
 
 @dataclass(frozen=True, slots=True)
 class NodeRow:
-    """One row of the status, and one object of ``--json``. None: not known."""
+    """One node's row of the status, and one object of ``--json``. None: not known."""
 
     node_id: str
     port: int
@@ -40,7 +41,7 @@ class NodeRow:
     cpu_percent: float | None = None
     uptime_seconds: float | None = None
     voter: bool | None = None  # None: there is no primary to ask
-    follows: bool = False  # it is a voter that hears the primary, or is it
+    follows: bool = False  # it is the primary, or a voter in contact with it
     learner: bool = False  # it is meant to stay a learner
     removed: bool = False  # it was a member once
     tolerates: int | None = None  # how many more voters may fail, according to this node
@@ -48,15 +49,15 @@ class NodeRow:
     member_id: str | None = None
     cluster_id: str | None = None
     problem: str | None = None  # why the node does not count
-    trouble: str | None = None  # the node's own complaint
+    trouble: str | None = None  # the node's own alarm
     host: str = ""  # with the port: the address at which it was asked
     managed: bool = False  # this manager starts and stops its process
-    version: str | None = None  # of its program
-    level: int | None = None  # the level that all members have agreed on
-    knows_primary: bool = True  # false for a moment after its start
-    serving: bool = True  # its own word; version 0.1.0 does not say
+    version: str | None = None  # of its software
+    level: int | None = None  # the cluster level
+    knows_primary: bool = True  # false briefly after its start
+    serving: bool = True  # as the node reports; version 0.1.0 does not
     restorable_since_ms: int | None = None  # a restore can go back to there, in Unix time
-    config_set: Mapping[str, str] = field(default_factory=dict)  # settings that hold at all nodes
+    config_set: Mapping[str, str] = field(default_factory=dict)  # settings of all nodes
     locked: bool = False  # it answers, but does not let us in
     witness: bool = False  # it votes, and has no data
 
@@ -66,7 +67,7 @@ class NodeRow:
 
     @property
     def is_away(self) -> bool:
-        """Whether it is a learner that can't be asked. Only programs on its own machine need it."""
+        """Whether this is a remote learner that can't be asked. Only local applications need it."""
         return self.learner and not self.managed and (self.locked or not self.alive)
 
     def with_answer(self, status: Mapping[str, object]) -> NodeRow:
@@ -98,7 +99,7 @@ class NodeRow:
             witness=status.get("role") == "WITNESS",
             uptime_seconds=number("uptime_seconds"),
             member_id=str(status.get("member_id")),
-            # Empty until the node has founded or joined a cluster.
+            # Empty until the node has bootstrapped or joined a cluster.
             cluster_id=str(status.get("cluster_id") or "") or None,
             tolerates=int(number("failures_tolerated")),
             problem=None,
@@ -133,7 +134,7 @@ class MemberRow:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The cluster as seen from here at one moment."""
+    """A snapshot of the cluster's status, as seen from here."""
 
     healthy: bool  # a majority of the voters follows a primary that serves
     primary: str | None  # its node id
@@ -141,7 +142,7 @@ class ClusterStatus:
     cluster_id: str | None
     nodes: tuple[NodeRow, ...]
     members: tuple[MemberRow, ...]  # empty if there is no primary to name them
-    flaws: tuple[str, ...] = ()  # what is wrong, a sentence each; empty before ``judged``
+    flaws: tuple[str, ...] = ()  # what is wrong, a sentence each; empty before ``with_flaws``
     stranger: str = ""  # where this cluster is, if it is not the one that was asked for
 
     @property
@@ -151,7 +152,7 @@ class ClusterStatus:
 
     @property
     def is_known(self) -> bool:
-        """Whether a node tells how the cluster is, or none is there that could."""
+        """Whether the status is known: false if nodes answer, but all refuse access."""
         # The witness lacks a password that was set by ACL SETUSER.
         tells = any(node.role and not node.witness for node in self.nodes)
         return tells or not any(node.locked and not node.witness for node in self.nodes)
@@ -163,7 +164,7 @@ class ClusterStatus:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether nodes answer, but only such as wait for a cluster."""
+        """Whether nodes answer, but none of them has joined a cluster."""
         answering = [node for node in self.nodes if node.role]
         return bool(answering) and not any(node.cluster_id for node in answering)
 
@@ -361,7 +362,7 @@ def summarize(
             follows = bool(node.voter) and hears
             node = replace(node, lag=max(0, behind), follows=follows)
         elif member and member.witness and node.locked and member.link == "up":
-            # It knows no users but the default one, so the primary's word has to do.
+            # It knows no users but the default one, so rely on the primary's report.
             node = replace(node, problem=None, follows=member.voter)
         following += node.follows
         rows.append(node)

@@ -22,7 +22,7 @@ _BAD: Final = "red"
 def picture(status: ClusterStatus, width: int) -> Group:
     """The table, a sentence for each flaw, the verdict, and what to do about it.
 
-    The table fits into ``width`` columns, if these are at least 80: where room is short the
+    The table fits into ``width`` columns, if these are at least 80: when space is short the
     addresses go first, then the middle of long names.
     """
     place = "address" if len({node.host for node in status.nodes}) > 1 else "port"
@@ -50,7 +50,7 @@ def _text(text: str, style: str = "") -> Text:
 
 
 def verdict(status: ClusterStatus) -> Text:
-    """How the cluster is, in one sentence."""
+    """The cluster's health in one sentence."""
     if status.is_silent:
         return _text("Not known: no node answers at the addresses in --endpoints.", style=_BAD)
     if not status.is_known:
@@ -103,7 +103,7 @@ def _remarks(status: ClusterStatus) -> list[str]:
     if silent := [node.node_id for node in away if not node.locked]:
         remarks.append(
             f"Learners that do not answer: {', '.join(silent)}. The cluster does not need them. If the "
-            "machine of one is gone for good: --action remove --node-id NAME."
+            "machine of one is permanently gone: --action remove --node-id NAME."
         )
     since_ms = [n.restorable_since_ms for n in status.nodes if n.restorable_since_ms is not None]
     if since_ms:
@@ -112,7 +112,7 @@ def _remarks(status: ClusterStatus) -> list[str]:
     primary = status.row(status.primary) if status.primary else None
     if primary and primary.config_set:
         values = ", ".join(f"{name}={value}" for name, value in primary.config_set.items())
-        remarks.append(f"CONFIG SET holds at all nodes, and wins over flags: {values}.")
+        remarks.append(f"CONFIG SET applies to all nodes, and overrides flags: {values}.")
     versions = sorted({node.version for node in status.nodes if node.version})
     if len(versions) > 1:
         of_each = (

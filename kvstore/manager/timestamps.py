@@ -1,4 +1,4 @@
-"""Moments, as people write and read them."""
+"""Parses and formats the times that operators type and read."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ EXPECTED: Final = (
 
 
 def parse_moment(text: str, now: datetime) -> datetime:
-    """The moment that a person means. Without a zone it is a time of this machine. Raises ValueError."""
+    """Parse a time or "5m ago". Without a zone it is local time. Raises ValueError."""
     text = text.strip()
     try:
         if text.endswith("ago"):
             return now - timedelta(seconds=parse_duration(text.removesuffix("ago")))
         if re.fullmatch(r"\d?\d:\d\d(:.*)?", text):
             text = f"{now:%Y-%m-%d} {'0' if text[1] == ':' else ''}{text}"
-        if ":" in text:  # a day is no moment
+        if ":" in text:  # a date alone is not enough
             return datetime.fromisoformat(text).astimezone()
     except (ValueError, OverflowError):
         pass
@@ -30,7 +30,7 @@ def parse_moment(text: str, now: datetime) -> datetime:
 
 
 def moment_of(unix_ms: int) -> datetime:
-    """The moment in this machine's zone."""
+    """A Unix time as a datetime in this machine's zone."""
     return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=unix_ms)).astimezone()
 
 
@@ -40,5 +40,5 @@ def unix_ms(moment: datetime) -> int:
 
 
 def shown(unix_ms: int) -> str:
-    """A moment in full: 2026-12-23 10:32:07.250 +01:00. ``--at`` reads it back."""
+    """A time in full: 2026-12-23 10:32:07.250 +01:00. ``--at`` reads it back."""
     return moment_of(unix_ms).isoformat(" ", "milliseconds")

@@ -1,1 +1,1 @@
-"""What do clients and servers say to each other?"""
+"""The client protocols: RESP, argument parsing, reply types and command specs."""

@@ -1,7 +1,7 @@
-"""Words of a request as numbers, times and flags. Redis' errors for wrong ones are here too.
+"""Parsers for command arguments (numbers, expiry times, options), with Redis' error texts.
 
-Pure functions: a server checks a request with them before it reaches the log, and every node reads
-the same words with them again when it applies the entry.
+Pure functions: a server validates a request with them before it reaches the log, and every node
+parses the same arguments again when it applies the entry.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def canonical_int(text: bytes) -> int | None:
 
 
 def parse_int(text: bytes, error: str = "value is not an integer or out of range") -> int:
-    """The same, or BadRequestError."""
+    """Parse a canonical signed 64-bit integer; raises BadRequestError."""
     number = canonical_int(text)
     if number is None:
         raise BadRequestError(error)
@@ -83,7 +83,7 @@ def parse_limit(text: bytes, option: str) -> int:
 
 
 def fits(arity: int, argv: Argv) -> bool:
-    """Whether a request has as many words as it takes: see ``Command``."""
+    """Whether the argument count matches ``arity``: see ``CommandSpec``."""
     return len(argv) == arity if arity > 0 else len(argv) >= -arity
 
 
@@ -150,7 +150,7 @@ _ZERO_OR_INFINITY: Final = re.compile(
 
 
 def read_double(text: bytes) -> float | None:
-    """What C's strtod makes of a text; None if that is no number.
+    """Parse like C's strtod; None if the text is not a number.
 
     A number that is beyond a double becomes infinite or 0.
     """
@@ -165,7 +165,7 @@ def read_double(text: bytes) -> float | None:
 
 
 def parse_double(text: bytes, error: str = "value is not a valid float") -> float:
-    """The same for a number that has to be within a double, or infinity itself.
+    """Parse a double, rejecting overflow and underflow. A literal infinity is accepted.
 
     Raises BadRequestError.
     """
@@ -180,7 +180,6 @@ def parse_double(text: bytes, error: str = "value is not a valid float") -> floa
 
 
 def parse_doubles(texts: Sequence[bytes]) -> list[float]:
-    """``parse_double`` for each of these."""
     if b"".join(texts).isdigit() and all(texts) and max(map(len, texts)) <= _DIGITS_SURE:
         return [*map(float, texts)]
     return [*map(parse_double, texts)]
@@ -191,7 +190,7 @@ DATABASES_MAX: Final = 256  # an entry of the log has a byte for the number
 
 
 class NoDatabaseError(BadRequestError):
-    """There are not so many databases."""
+    """The database index is out of range."""
 
     def __init__(self) -> None:
         super().__init__("DB index is out of range")
@@ -209,7 +208,7 @@ def parse_timeout_ms(text: bytes) -> int:
 
 
 def parse_wait_ms(text: bytes) -> int:
-    """How long BLPOP and its kin may wait; 0: without end. Raises BadRequestError."""
+    """The timeout of a blocking command such as BLPOP; 0: forever. Raises BadRequestError."""
     seconds = parse_double(text, "timeout is not a float or out of range")
     if not 0 <= 1000 * seconds <= INT64_MAX:
         raise BadRequestError("timeout is negative")
@@ -217,12 +216,12 @@ def parse_wait_ms(text: bytes) -> int:
 
 
 def check_timeout(argv: Argv) -> None:
-    """For a request that ends with one. Raises BadRequestError."""
+    """Validate the timeout in the last argument. Raises BadRequestError."""
     parse_wait_ms(argv[-1])
 
 
 class MultiPop(NamedTuple):
-    """The arguments of LMPOP, ZMPOP and their blocking kin."""
+    """The arguments of LMPOP, ZMPOP, BLMPOP and BZMPOP."""
 
     keys: Argv
     end: bytes  # from which elements are taken
@@ -230,7 +229,7 @@ class MultiPop(NamedTuple):
 
 
 def parse_multi_pop(words: Argv, ends: Collection[bytes]) -> MultiPop:
-    """``words`` begin with the number of keys. Raises BadRequestError."""
+    """Parse ``args``, which begin with numkeys. Raises BadRequestError."""
     key_count = parse_numkeys(words[0])
     end, *options = words[1 + key_count :] or [b""]
     if end.upper() not in ends or len(options) == 1:
@@ -261,10 +260,10 @@ def parse_database(text: bytes) -> int:
 
 
 def options_of(words: Argv, widths: Mapping[bytes, int]) -> Iterator[tuple[bytes, Argv]]:
-    """Each option in capitals, with as many words behind it as ``widths`` says, if there are so many.
+    """Yield each option in upper case, with up to ``widths[option]`` arguments that follow it.
 
-    A key, a group or a member may have the name of an option. So whoever needs one option goes through
-    all of them, as the parser does, and never looks for a word.
+    A key, group or member may be named like an option. So callers that need one option walk all of
+    them, as the parser does, and never search for it.
     """
     at = 0
     while at < len(words):
@@ -275,21 +274,19 @@ def options_of(words: Argv, widths: Mapping[bytes, int]) -> Iterator[tuple[bytes
 
 
 def syntax_error() -> BadRequestError:
-    """The error for words in the wrong place."""
     return BadRequestError("syntax error")
 
 
 def wrong_arity(name: str) -> BadRequestError:
-    """The error for a wrong number of words."""
     return BadRequestError(f"wrong number of arguments for '{name.lower()}' command")
 
 
 class SubcommandError(BadRequestError):
-    """No such subcommand, or a wrong number of words for it. To Redis each is a command of its own."""
+    """Unknown subcommand, or wrong arity for it. Redis treats each as a command of its own."""
 
 
 def parse_subcommand(argv: Argv, arities: Mapping[bytes, int]) -> bytes:
-    """The subcommand in capitals, if a request has as many words as it takes: see ``Command``.
+    """The subcommand in upper case, after checking its arity: see ``CommandSpec``.
 
     Raises SubcommandError.
     """
@@ -304,7 +301,7 @@ def parse_subcommand(argv: Argv, arities: Mapping[bytes, int]) -> bytes:
 
 
 def wrong_subcommand(argv: Argv) -> BadRequestError:
-    """The error for words that a subcommand does not take."""
+    """The error for arguments that a subcommand does not take."""
     return BadRequestError(
         f"unknown subcommand or wrong number of arguments for '{printable(argv[1])}'. "
         f"Try {printable(argv[0]).upper()} HELP."
@@ -317,12 +314,12 @@ def printable(text: bytes) -> str:
 
 
 def whole_text(word: bytes) -> str:
-    """A word, such as the name of a user, as a text from which ``word_of`` makes the same again."""
+    """Decode an argument, such as a user name, losslessly. ``encode_arg`` is the inverse."""
     return word.decode("utf-8", "surrogateescape")
 
 
 def word_of(text: str) -> bytes:
-    """The inverse of ``whole_text``."""
+    """The inverse of ``decode_arg``."""
     return text.encode("utf-8", "surrogateescape")
 
 
@@ -331,13 +328,13 @@ def word_of(text: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Expiry:
-    """A time to live, or the moment of its end in Unix time (``is_absolute``), in milliseconds."""
+    """A TTL, or an expiry in Unix time (``is_absolute``), in milliseconds."""
 
     ms: int
     is_absolute: bool
 
     def deadline_ms(self, now_ms: int, offset_ms: int) -> int:
-        """The moment of expiry in cluster time, as ``now_ms`` is; it may lie in the past.
+        """The expiry in cluster time, like ``now_ms``; it may lie in the past.
 
         Unix time is ``offset_ms`` ahead of cluster time.
         """
@@ -346,7 +343,7 @@ class Expiry:
         return now_ms + self.ms
 
 
-# By the word that says how to read the number: milliseconds a unit, and whether it is Unix time.
+# By option or command name: milliseconds per unit, and whether the number is Unix time.
 _UNITS: Final = {
     **dict.fromkeys((b"EX", b"SETEX", b"EXPIRE", b"HEXPIRE"), (1000, False)),
     **dict.fromkeys((b"PX", b"PSETEX", b"PEXPIRE", b"HPEXPIRE"), (1, False)),
@@ -362,7 +359,7 @@ _TTL_MS_MAX: Final = 2**62
 def parse_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
     """The time that ``amount`` stands for; raises BadRequestError.
 
-    ``unit`` is the word before it: an option like ``EX``, or the command itself.
+    ``unit`` is an option like ``EX``, or the command's name.
     """
     unit_ms, is_absolute = _UNITS[unit]
     ms = parse_int(amount) * unit_ms

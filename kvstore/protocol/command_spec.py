@@ -1,6 +1,7 @@
-"""A row of the command table.
+"""``CommandSpec``: one entry of the command table.
 
-Commands on keys get theirs from ``kvstore/data/engine/command_declaration.py``, the others in ``kvstore/commands/server_table.py``.
+Commands on keys are declared through ``kvstore/data/engine/command_declaration.py``, the others in
+``kvstore/commands/server_table.py``.
 """
 
 from __future__ import annotations
@@ -20,59 +21,63 @@ ALL: Final[KeyPositions] = (1, -1, 1)
 
 
 class Command:
-    """What is known of a command, but for the function that does it.
+    """A command's metadata: arity, flags, key positions and ACL categories.
 
-    ``arity`` counts the words of a request with the name; a negative one is the least number
-    (Redis' convention). ``since`` is the version of Redis, or ours, that brought the command.
+    ``arity`` counts the arguments, including the name; a negative one is a minimum (Redis'
+    convention). ``since`` is the version of Redis, or ours, that added the command.
 
-    ``uses`` says in Redis' words what is done with the first key, and with the others after a comma. It is read
-    only (``RO``), changed (``RW``), overwritten (``OW``) or removed (``RM``). Rights follow from the next words:
-    ``access`` if the client learns what it holds; ``insert``, ``update`` or ``delete`` if that changes.
+    ``key_flags`` has Redis' key-spec flags for the first key, and after a comma for the others:
+    read only (``RO``), changed (``RW``), overwritten (``OW``) or removed (``RM``). Permissions
+    follow from the next flags: ``access`` if the client learns the value; ``insert``, ``update`` or
+    ``delete`` if the value changes.
 
-    ``also`` has the categories for rights that do not follow from the rest of the row. Only operators may
-    use ``admin_subcommands``. Only users who may write can use ``write_subcommands``. ``subcommands`` can be
-    allowed one by one: those of Redis, and ours. Some, ``node_subcommands``, are about this node, although
-    the others ask the store. They have the row ``of_node``.
+    ``extra_categories`` has the ACL categories that do not follow from the rest of the spec. Only
+    operators may use ``admin_subcommands``, and only users with write permission
+    ``write_subcommands``. ACL rules can allow ``subcommands`` one by one: Redis' and ours.
+    ``node_subcommands`` concern this node, while the others query the store; their spec is
+    ``node_spec``.
 
-    Others see so many words of a request: ``shown_words``. A password may stand behind them.
+    Other clients see only the first ``visible_args`` arguments, as a password may follow.
 
-    In the line language some commands take the rest of a line as it is, after ``line_rest`` words.
+    In the plain-text protocol, some commands take the rest of the line verbatim after ``line_rest``
+    arguments.
 
-    Until all members have reached ``level``, nobody may use the command (see ``kvstore/version.py``).
+    Until all members have reached ``level``, nobody may use the command (see
+    ``kvstore/version.py``).
 
-    These are functions of the words of a request:
+    Callbacks that take a request's argv:
     ``check``       raises BadRequestError or TooLargeError for each mistake that needs no state
-    ``more_keys``   the keys that have no fixed place. As in Redis, wrong numbers do not hide them
-    ``only_reads``  whether it lacks the options with which the command writes: it has the row ``of_reading``
-    ``wait_ms``     how long it may wait for an element; 0: without end; None: it does not wait
-    ``is_blind``    whether the flag ``blind`` holds for it
-    ``names_unix_time``  whether it names the moment when something expires, rather than its time to live
-    ``level_of``    the level that it needs, if that is not ``level`` for all
+    ``more_keys``   the keys at no fixed position. As in Redis, wrong counts do not hide them
+    ``only_reads``  whether it lacks the options that write: its spec is then ``read_only_spec``
+    ``wait_ms``     how long it may block; 0: forever; None: it does not block
+    ``acks_before_apply``  whether the flag ``blind`` holds for it
+    ``has_absolute_expiry``  whether it gives an expiry as Unix time, rather than as a TTL
+    ``level_of``    the cluster level that it needs, if that depends on the arguments
 
     Flags:
     ``write``     goes through the log
     ``read``      is answered from the store
     ``fast``      takes the same time however much is stored
-    ``brief``     is a read that never holds up others for long: if there is much, it answers later
+    ``brief``     is a read that never blocks others for long: a large reply is built lazily
     ``admin``     is for operators
-    ``copies``    gives out what all keys hold, so only users who may read all of them can send it
+    ``copies``    exposes all values, so it needs read permission for all keys
     ``script``    runs a script, whose writes go through the log
-    ``blind``     is a write whose reply is always OK
-    ``plain``     passes ``check`` if it has as few words as there can be: then it takes a shorter way
-    ``numbers``   takes that way as well, after ``check``. Neither is for what can wait or names Unix time
+    ``blind``     is a write whose reply is always OK, so it can be acknowledged before apply
+    ``plain``     is *simple*: with the minimum of arguments it passes ``check``, which is skipped
+    ``numbers``   is simple too, but ``check`` runs. Neither is for blocking or absolute expiries
     ``frees``     is allowed while memory or disk is short; a client may need a session to delete in
-    ``sorted``    needs the keys in order, which takes long to make
-    ``blocking``  can wait: it has ``wait_ms``
-    ``noscript``  is nothing for scripts
+    ``sorted``    needs the scan order of the keys, which is slow to build
+    ``blocking``  can block: it has ``wait_ms``
+    ``noscript``  is not allowed in scripts
     ``primary``   publishes: it is answered by the primary alone, though not from the store
     ``subscribes``  is answered by pushes
     ``asks``      changes nothing, though the store does not answer it
     ``short``     can be answered between two writes of a pipeline
     ``immediate``  is not queued after MULTI
-    ``unpaused``  is not held up by CLIENT PAUSE: operators and other nodes ask it
-    ``no_auth``   only chooses or proves who one is, so everybody may
-    ``resp``      exists in Redis' protocol only
-    ``lines``     exists in the line language only
+    ``unpaused``  is exempt from CLIENT PAUSE: operators and other nodes send it
+    ``no_auth``   only selects or authenticates a user, so anyone may send it
+    ``resp``      exists in RESP only
+    ``lines``     exists in the plain-text protocol only
     """
 
     def __init__(

@@ -1,8 +1,8 @@
-"""Requests ``SET key value`` or ``GET key`` that came together, in columns.
+"""The fast path: pipelined ``SET key value`` or ``GET key`` requests, parsed into columns.
 
-A list of words for each of them would take longer than all else that is done with it. So all keys are
-taken out of the received bytes in one go, and all values. The SETs stay bytes up to the log, and to
-the other nodes.
+Building an argv for each request would cost more than all the rest of its processing. So all keys,
+and all values, are sliced out of the received bytes at once. SETs stay in wire format all the way
+to the log and the other nodes.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ SET_PARTS: Final = 7
 GET_PARTS: Final = 5
 SET_NAMES: Final = (b"SET", b"set")
 _GET: Final = (b"GET", b"get")
-# A request with a longer word is no plain one.
+# A request with a longer argument does not take the fast path.
 WORD_BYTES_MAX: Final = 2047
 BULK_HEADER: Final = {length: b"$%d" % length for length in range(WORD_BYTES_MAX + 1)}
 
 
 class PlainRun(Sequence[list[bytes]]):
-    """Requests of the same command, each with its words. Those are made only if somebody looks."""
+    """Consecutive requests of one command. Their argv lists are built only on demand."""
 
     __slots__ = ("_names", "keys")
     name: ClassVar[str]
-    way: ClassVar[str]  # as of ``kvstore.commands.dispatch.plain_way``
+    way: ClassVar[str]  # as returned by ``kvstore.commands.dispatch.simple_request_kind``
 
     def __init__(self, names: list[bytes], keys: list[bytes]) -> None:
         self._names = names
@@ -52,7 +52,7 @@ class PlainRun(Sequence[list[bytes]]):
 
 
 class PlainSets(PlainRun):
-    """``SET key value``, as they came and in columns."""
+    """``SET key value`` requests, both in wire format and in columns."""
 
     __slots__ = ("data", "values")
     name = "SET"
@@ -72,7 +72,7 @@ class PlainSets(PlainRun):
 
     @classmethod
     def joined(cls, runs: Sequence[PlainSets]) -> PlainSets:
-        """All of these as one. There is at least one."""
+        """Concatenate one or more batches."""
         if len(runs) == 1:
             return runs[0]
         together = cls(b"".join([run.data for run in runs]), [], [], [])
@@ -84,21 +84,21 @@ class PlainSets(PlainRun):
 
 
 class PlainGets(PlainRun):
-    """``GET key``."""
+    """``GET key`` requests, in columns."""
 
     __slots__ = ()
     name = "GET"
     way = "read"
 
 
-# To ask ``type(run) in PLAIN`` takes a tenth of what ``isinstance`` takes for a kind of ``Sequence``.
+# ``type(x) in FAST_PATH_TYPES`` is ten times as fast as ``isinstance`` on a ``Sequence`` subclass.
 PLAIN: Final[frozenset[type]] = frozenset((PlainSets, PlainGets))
 
 
 def plain_run(data: bytes, parts: list[bytes]) -> PlainRun | None:
-    """The requests in ``data``, which was split at each CRLF; None if they are others.
+    """Parse ``data`` as all SETs or all GETs, else None. ``parts`` is ``data`` split at CRLF.
 
-    Each word has to have the header that it would be sent with: a word may hold a CRLF itself.
+    Each argument's length must match its header, because an argument may itself contain a CRLF.
     """
     if parts[0] == b"*3":
         return plain_sets(data, parts)
@@ -106,7 +106,7 @@ def plain_run(data: bytes, parts: list[bytes]) -> PlainRun | None:
 
 
 def plain_sets(data: bytes, parts: list[bytes]) -> PlainSets | None:
-    """The same for SETs alone."""
+    """Like ``parse_fast_path``, for SETs only."""
     header_of = BULK_HEADER.get
     if len(parts) == SET_PARTS + 1:  # a single request, as most clients send them
         argc, name_header, name, key_header, key, value_header, value, rest = parts
@@ -156,7 +156,7 @@ def _are_among(names: list[bytes], spellings: tuple[bytes, bytes]) -> bool:
 
 
 def _are_requests(parts: list[bytes], step: int, argc: bytes) -> bool:
-    """Whether there are whole requests of so many parts, and the first word of each has three bytes."""
+    """Whether ``parts`` are complete requests of ``step`` parts, each with a 3-byte name."""
     count, rest = divmod(len(parts), step)
     return (
         rest == 1

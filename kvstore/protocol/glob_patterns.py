@@ -1,7 +1,7 @@
 """Glob patterns, as KEYS takes them.
 
-A pattern becomes regular expressions. While one of them looks at a name no other thread runs. So the
-time for that must not grow with the length of the pattern times that of the name.
+A pattern is compiled to regular expressions, which hold the GIL while they match. So matching must
+not take time proportional to pattern length times name length.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from kvstore.errors import TooLargeError
 
 # Each byte of a pattern costs time and memory to compile. Real keys are hardly longer than this.
 PATTERN_BYTES_MAX: Final = 4096
-# Of a part between two stars that has ``?`` or ``[...]``: each character of it is compared with all
-# places of a name. The longest in use may be a UUID: 36 characters.
+# Limit for a segment between two stars that has ``?`` or ``[...]``: each of its characters is
+# compared with every position of a name. The longest in use may be a UUID: 36 characters.
 PART_CHARS_MAX: Final = 64
 SHORT_BYTES_MAX: Final = 256  # names up to this length are compared in one step
 _WINDOW_BYTES: Final = 4096
@@ -32,10 +32,10 @@ def glob_match(pattern: bytes, text: bytes) -> bool:
 
 @functools.lru_cache(maxsize=64)
 def compile_glob(pattern: bytes) -> Matcher:
-    r"""What tells whether a Redis glob (``* ? [abc] [^a] [a-c] \x``) matches.
+    r"""Compile a Redis glob (``* ? [abc] [^a] [a-c] \x``) into a match function.
 
-    The first place where the part between two stars fits is as good as any later one, so the matcher
-    never comes back to a star. Without that, a few stars could keep it busy for years.
+    The first match of a segment between two stars is as good as any later one, so the matcher never
+    backtracks to a star. Otherwise a few stars could keep it busy for years.
 
     Raises TooLargeError. Source: redis ``util.c``, stringmatchlen.
     """
@@ -54,7 +54,7 @@ def compile_glob(pattern: bytes) -> Matcher:
 
 
 def _matcher_in_steps(first: Part, middle: Sequence[Part], end: Part) -> Matcher:
-    """The same for long texts. A star of a regular expression would try the part at each place."""
+    """A matcher for long texts, where a regex star would try a segment at every position."""
     match_first, match_end = _compile(first).match, _compile(end).fullmatch
     finders = [_finder(part) for part in middle]
 
@@ -72,7 +72,7 @@ def _matcher_in_steps(first: Part, middle: Sequence[Part], end: Part) -> Matcher
 
 
 def _finder(part: Part) -> Callable[[bytes, int], int]:
-    """Finds a part in a text, from a position on; returns where it ends, or -1."""
+    """A function that finds ``segment`` from a position on, and returns its end or -1."""
     if not _has_choice(part):
         search = _compile(part).search  # takes linear time for a plain text
 
@@ -82,7 +82,7 @@ def _finder(part: Part) -> Callable[[bytes, int], int]:
 
         return find_plain
 
-    # Where each kind of character has to stand, in bits from the beginning of the part.
+    # For each character class, its offsets in bits from the start of the segment.
     places: dict[bytes, list[int]] = {}
     for number, char in enumerate(part):
         if char != b".":
@@ -91,7 +91,7 @@ def _finder(part: Part) -> Callable[[bytes, int], int]:
             places.setdefault(table, []).append(8 * number)
 
     def find(text: bytes, at: int) -> int:
-        """Looks at all places of a window at once: each is a byte of a large number."""
+        """Test all positions of a window at once: each is one byte of a big integer."""
         for begin in range(at, len(text) - len(part) + 1, _WINDOW_BYTES):
             window = text[begin : begin + _WINDOW_BYTES + len(part) - 1]
             found = (1 << 8 * (len(window) - len(part) + 1)) - 1
@@ -115,7 +115,7 @@ def _compile(part: Part) -> re.Pattern[bytes]:
 
 
 def parts_of(pattern: bytes) -> list[Part]:
-    """What stands between the stars. Raises TooLargeError."""
+    """The segments between the stars of a pattern. Raises TooLargeError."""
     if len(pattern) > PATTERN_BYTES_MAX:
         raise TooLargeError(f"a pattern may have {PATTERN_BYTES_MAX} bytes at most")
     parts: list[Part] = [[]]

@@ -22,17 +22,17 @@ _new_decoder: Final = codecs.getincrementaldecoder("utf-8")
 
 
 class JsonReply:
-    """Makes it from the bytes in RESP2, which may be cut anywhere."""
+    """Converts a RESP2 reply to JSON incrementally. The input may be split anywhere."""
 
     def __init__(self) -> None:
-        self._line = b""  # the beginning of one
+        self._line = b""  # an incomplete line
         self._missing: list[int] = []  # elements of the lists that are open, of the innermost last
         self._text_bytes = 0  # of a text that has begun, still to come
         self._decoder = _new_decoder("surrogateescape")
         self._parts: list[str] = []
 
     def feed(self, data: bytes | memoryview) -> bytes:
-        """What the next bytes add to the JSON."""
+        """Consume RESP bytes, and return the JSON that they add."""
         data, at = self._line + data, 0
         self._line = b""
         while at < len(data):
@@ -54,9 +54,9 @@ class JsonReply:
         return text.encode()
 
     def _take_short(self, data: bytes, at: int) -> int:
-        """Take the texts of a list that are all here, but for its last; returns where the rest begins.
+        """Consume a list's complete short strings, except its last; returns the next offset.
 
-        The long way takes them too, in five times the time.
+        This is five times as fast as the general path.
         """
         texts: list[str] = []
         for _ in range(self._missing[-1] - 1):
@@ -111,7 +111,7 @@ class JsonReply:
             self._end()
 
     def _end(self) -> None:
-        """A value is complete, and with it maybe the lists that it is in."""
+        """Finish a value, and close the lists that it completes."""
         while self._missing:
             self._missing[-1] -= 1
             if self._missing[-1]:

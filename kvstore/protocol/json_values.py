@@ -1,10 +1,11 @@
-"""Which stored values are JSON. Any other is text.
+"""Rules for which stored values are JSON. Any other value is text.
 
-The store holds bytes. The client library turns them into Python values and back, and the line
-language shows them as JSON. Both follow the rules here.
+The store holds bytes. The client library converts them to Python values and back, and the
+plain-text protocol shows them as JSON. Both follow the rules here.
 
 *JSON* is strict here: no NaN, no Infinity, no number beyond a float's range, at most 256 levels
-deep. A value that is one number has to be spelled as people write it: 19.90, but 1e3 and -0 are text.
+deep. A value that is one number has to be spelled as people write it: 19.90, but 1e3 and -0 are
+text.
 So is, for the client library, an object that has a key twice: to read it would lose one.
 
 No I/O.
@@ -51,7 +52,7 @@ class SpelledFloat(float):
 
 
 def json_or_text(value: bytes) -> object:
-    """The JSON that a stored value is; else its text.
+    """Decode a stored value as JSON, or else as text.
 
     Bytes that are not UTF-8 are kept as surrogates (PEP 383), so that nothing is lost.
     """
@@ -72,7 +73,9 @@ def text_or_json_bytes(value: object) -> bytes:
         return data
     if isinstance(value, SpelledFloat) and not _DECIMAL.fullmatch(str(value)):
         value = float(value)  # alone, 1e3 would be text
-    holds_spelling = _holds_spelling(value)  # first: to write what is too deep can end the process
+    holds_spelling = _holds_spelling(
+        value
+    )  # first: encoding too deep a value can crash the process
     try:
         text = _spell(value) if holds_spelling else _COMPACT_JSON.encode(value)
     except RecursionError as error:  # the caller itself stands deep in the stack
@@ -82,7 +85,7 @@ def text_or_json_bytes(value: object) -> bytes:
 
 
 def _spell(value: object) -> str:
-    """What ``_COMPACT_JSON`` makes of it, but with each number as it was spelled."""
+    """Encode like ``_COMPACT_JSON``, but keep the spelling of each SpelledFloat."""
     if isinstance(value, SpelledFloat):
         return str(value)
     if isinstance(value, dict):
@@ -110,7 +113,7 @@ def _plain_text(text: str) -> bytes | None:
 
 
 def read_json(text: str) -> object:
-    """The JSON value that ``text`` is. Raises ValueError if it is text.
+    """Parse ``text`` as JSON. Raises ValueError if it counts as text.
 
     An object may have a key twice: this is for showing ``text`` itself, which loses nothing.
     """
@@ -124,7 +127,7 @@ def _read(text: str, decoder: json.JSONDecoder) -> object:
     # Within documents decimals are plain floats, as other readers of JSON have them.
     if isinstance(found, float) and _DECIMAL.fullmatch(text):
         return SpelledFloat(text)
-    raise ValueError("people would not spell a value like this")
+    raise ValueError("not the canonical spelling of a JSON value")
 
 
 def _parse(text: str, decoder: json.JSONDecoder) -> object:
@@ -142,7 +145,7 @@ _START = re.compile(r'[ \t\n\r]*+(?:[{\["0-9-]|true|false|null)')
 
 
 def _holds_spelling(value: object) -> bool:
-    """Whether there is a SpelledFloat in it. Raises ValueError if it is nested too deep."""
+    """Whether ``value`` contains a SpelledFloat. Raises ValueError if nested too deep."""
     found = type(value) is SpelledFloat
     # What is yet to be looked at, by level. Depth first: so a list that holds itself is soon too deep.
     levels = [[value]]

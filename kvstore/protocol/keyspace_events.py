@@ -47,14 +47,14 @@ def parse_classes(text: str) -> str:
 
 
 def show_classes(classes: str) -> str:
-    """What ``parse_classes`` gave, as Redis shows it."""
+    """Format the result of ``parse_classes`` as Redis shows it."""
     return classes.replace(_ALL, "A")
 
 
 def messages(
     events: Iterable[tuple[str, int, bytes]], classes: str
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The channel and the message for each of these events that was chosen."""
+    """Yield (channel, message) for each event whose class is enabled."""
     for name, database, key in events:
         if _CLASSES.get(name, "$") not in classes:
             continue

@@ -1,10 +1,11 @@
-"""What the parsers of both languages share.
+"""The base class and helpers shared by the RESP and plain-text parsers.
 
 A *parser* is fed whatever a socket gave, and hands out what is complete. The result is the same
 however the network cut the bytes into pieces. It holds at most one request (or reply) and the last
 piece fed.
 
-No I/O. Read on in ``kvstore/commands/request_parser.py``, ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py``.
+No I/O. Read on in ``kvstore/commands/request_parser.py``, ``kvstore/protocol/resp.py`` and
+``kvstore/commands/text_protocol.py``.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Final
 
 from kvstore.errors import KVError
 
-# A parsed request: its words, or the error that stands in its place.
+# A parsed request: its argv, or the error that replaces it.
 Item = list[bytes] | KVError
 
 # Redis' PROTO_INLINE_MAX_SIZE. It bounds every line: headers, inline requests, requests in lines.
@@ -26,7 +27,7 @@ class HangUpError(Exception):
 
 
 class Parser:
-    """Bytes that were fed and are not parsed yet.
+    """Base class of the incremental parsers: buffers the bytes that are not parsed yet.
 
     They are joined only when that can complete something. So a value that arrives in a thousand
     pieces is copied twice, not a thousand times.
@@ -38,8 +39,8 @@ class Parser:
         self._buffer = b""
         self._tail = bytearray()  # fed after ``_buffer``; empty if that is
         self._tail_has_newline = False
-        # When to look again at bytes that hold no whole request: once there are this many of them. 0
-        # means: once they hold a newline, or are more than ``_line_bytes_max``.
+        # When to retry an incomplete request: once this many bytes are buffered. 0 means: once they
+        # hold a newline, or exceed ``_line_bytes_max``.
         self._bytes_needed = 0
         self._line_bytes_max = LINE_BYTES_MAX
 
@@ -77,7 +78,7 @@ class Parser:
         self._buffer = b""
 
 
-# ---- Typed words ---------------------------------------------------------------------------------
+# ---- Inline arguments-----------------------------------------------------------------------------
 
 # A web page can make a browser send such lines to a port of the user's machine. Redis hangs up on
 # them too ("cross protocol scripting").
@@ -91,19 +92,19 @@ _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
 def refuse_browser(line: bytes) -> None:
-    """Raise HangUpError if the line is one of HTTP."""
+    """Raise HangUpError if the line looks like HTTP."""
     if _HTTP.match(line):
         raise HangUpError
 
 
 def skip_blanks(line: bytes, at: int) -> int:
-    """Where the next word begins, at ``at`` or after it."""
+    """The offset of the first non-blank at or after ``at``."""
     blanks = _BLANKS.match(line, at)
     return blanks.end() if blanks else at
 
 
 def unescape(text: bytes) -> bytes:
-    r"""The text within double quotes as it was meant: ``\n``, ``\"``, ``\x00`` ..."""
+    r"""Resolve the escapes of a double-quoted string: ``\n``, ``\"``, ``\x00`` ..."""
     return _ESCAPE.sub(_unescape_one, text) if b"\\" in text else text
 
 
@@ -129,5 +130,5 @@ _SHOWN: Final = tuple(
 
 
 def quoted(word: bytes) -> bytes:
-    """A word as Redis shows it: in quotes, with a backslash before what can't be seen."""
+    """Quote an argument as Redis does, escaping unprintable bytes."""
     return b'"' + b"".join(map(_SHOWN.__getitem__, word)) + b'"'

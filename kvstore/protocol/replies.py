@@ -29,7 +29,7 @@ class Verbatim(str):
 
 OK: Final = SimpleString("OK")
 
-# More replies are made only when so much was sent, because a short pipeline can ask for gigabytes.
+# Further replies are built only after this much is sent: a short pipeline can ask for gigabytes.
 REPLIES_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -39,7 +39,7 @@ class Double(float):
     __slots__ = ()
 
     def digits(self) -> bytes:
-        """As Redis writes it."""
+        """The number formatted as Redis does."""
         return b"%.17g" % self
 
 
@@ -63,7 +63,7 @@ class MapReply(list[tuple[bytes, "Reply"]]):
 
 
 class Pieces(list[bytes]):
-    """A long value, or the bytes of a long reply, in pieces that follow each other.
+    """A long value or encoded reply, as consecutive chunks.
 
     To join them would take a while, and memory for each client that reads them.
     """
@@ -75,12 +75,11 @@ Encoded = bytes | Pieces  # whole replies as they are sent: a push may come afte
 
 
 def joined(replies: Iterable[Encoded]) -> bytes:
-    """The bytes of all."""
     return b"".join(b"".join(r) if isinstance(r, Pieces) else r for r in replies)
 
 
 class Later:
-    """A long reply that is made when it is sent, because others would have to wait for the store."""
+    """A long reply that is built when it is sent, so that others do not wait for the store."""
 
     __slots__ = ("make",)
 
@@ -89,10 +88,10 @@ class Later:
 
 
 class Parts:
-    """A long list as shorter ones of the same type, which are made while it is sent.
+    """A long list as chunks of the same list type, built while it is sent.
 
-    A million elements at once would make all other threads wait: Python serves none of them while it
-    joins that many, or frees them.
+    A million elements at once would stall all other threads: Python holds the GIL while it joins or
+    frees them.
     """
 
     __slots__ = ("lists",)
@@ -102,7 +101,7 @@ class Parts:
 
 
 class NullArray:
-    """The null in place of a list, which RESP2 writes in another way than that of a value."""
+    """The null array, which RESP2 encodes differently from the null bulk string."""
 
     __slots__ = ()
 
@@ -112,7 +111,7 @@ NULL_ARRAY: Final = NullArray()
 
 @dataclass(frozen=True, slots=True)
 class RepeatedReply:
-    """The first answer to a write that came again under its serial, and the write's revision."""
+    """The original reply and revision of a write that was retried with the same serial."""
 
     reply: Reply
     revision: int

@@ -26,7 +26,7 @@ SESSION_WORDS: Final = 5
 KEY_BYTES_MAX: Final = 64 * 1024
 # A message is compared with every pattern that somebody listens to.
 CHANNEL_BYTES_MAX: Final = 4096
-# Sentinel's clients connect to wherever a message on this channel sends them. See SwitchNews.
+# Sentinel clients connect to whatever address a message on this channel names. See SwitchNews.
 SWITCH_CHANNEL: Final = b"+switch-master"
 
 
@@ -53,7 +53,7 @@ def parse_waitaof(argv: Argv) -> tuple[int, int, int]:
 
 
 def check_eval(argv: Argv) -> int:
-    """The number of keys of EVAL, FCALL or one of their kin."""
+    """Validate and return numkeys of EVAL, EVALSHA, FCALL and their _RO variants."""
     if argv[0][:1].upper() == b"F":
         count = parse_int(argv[2], "Bad number of keys provided")
     else:
@@ -66,7 +66,7 @@ def check_eval(argv: Argv) -> int:
 
 
 def check_session(argv: Argv) -> None:
-    """OPEN, CLOSE id, or DO with its numbers. The command behind DO is another request."""
+    """Validate SESSION OPEN, CLOSE or DO. The command after DO is validated separately."""
     word = argv[1].upper()
     if word == b"DO":
         _check_session_do(argv)
@@ -101,7 +101,7 @@ def check_channel(argv: Argv) -> None:
 def check_publish(argv: Argv) -> None:
     check_channel(argv)
     if argv[1] == SWITCH_CHANNEL:
-        raise BadRequestError("only the nodes themselves say on +switch-master who leads")
+        raise BadRequestError("channel +switch-master is reserved for failover announcements")
 
 
 def check_channels(argv: Argv) -> None:

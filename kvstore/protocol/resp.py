@@ -1,4 +1,4 @@
-"""RESP, the protocol of Redis, on both sides.
+"""RESP parsing and encoding, for servers and clients.
 
 Requests follow Redis 7.0's ``readQueryFromClient``, inline requests and the texts of its errors
 included. Replies are written in RESP2 or RESP3, as the client chose by HELLO, and read in either.
@@ -69,7 +69,7 @@ _CRLF: Final = b"\r\n"
 
 
 def _header_end(buffer: bytes, at: int, what: str) -> int:
-    """Where the CRLF of the header at ``at`` stands; -1 if it has not come yet."""
+    """The offset of the CRLF that ends the header at ``at``; -1 if it has not arrived."""
     end = buffer.find(_CRLF, at, at + LINE_BYTES_MAX + 2)
     if end < 0 and len(buffer) - at >= LINE_BYTES_MAX + 2:
         raise ProtocolError(f"Protocol error: too big {what}")
@@ -78,7 +78,7 @@ def _header_end(buffer: bytes, at: int, what: str) -> int:
 
 # ---- Requests ----------------------------------------------------------------------------------
 
-# All headers that the short way (``_scan_short``) knows, beside BULK_HEADER.
+# The array headers that the fast scanner (``_scan_short``) knows; see also BULK_HEADER.
 _ARGC = {b"*%d" % argc: argc for argc in range(1, 65)}
 _SPLIT_BYTES_MAX: Final = 2 * LINE_BYTES_MAX
 # As Redis' sdssplitargs: a quote may open inside a word and must close at its end.
@@ -91,7 +91,7 @@ SEND_PARTS: Final = "send it in parts, and a value with APPEND"
 
 
 class RequestScanner:
-    """Finds the requests in what a client sends, and remembers one that has only begun."""
+    """Incremental scanner of RESP requests. Keeps a partial request between calls."""
 
     def __init__(self, request_bytes_max: int, advice: str = "") -> None:
         self.set_limit(request_bytes_max, advice)
@@ -123,7 +123,6 @@ class RequestScanner:
 
     @property
     def is_amid_request(self) -> bool:
-        """Whether a part of a request was taken, and the rest is still to come."""
         return self._missing > 0
 
     def scan(self, buffer: bytes, items: list[Item]) -> int:
@@ -180,7 +179,7 @@ class RequestScanner:
             if len(buffer) < end + 2:
                 self.bytes_needed = self._bulk_bytes + 2
                 return at
-            # As in Redis, the two bytes after a bulk are taken for CRLF without a look.
+            # As in Redis, the two bytes after a bulk string are skipped unchecked.
             self._argv.append(buffer[at:end])
             at = end + 2
             self._bulk_bytes = -1
@@ -214,7 +213,7 @@ class RequestScanner:
 
 
 def scan_whole(buffer: bytes) -> Sequence[list[bytes]]:
-    """The requests in ``buffer`` if it holds nothing but short, whole ones; else none."""
+    """The requests in ``buffer`` if all are short and complete; else an empty list."""
     parts = buffer.split(_CRLF)
     if parts[-1]:
         return []  # the last request is not all there
@@ -227,10 +226,10 @@ def scan_whole(buffer: bytes) -> Sequence[list[bytes]]:
 def _scan_short(parts: list[bytes], items: list[Item] | list[list[bytes]]) -> int:
     """Take the leading requests that are complete, canonical and short; returns how many parts.
 
-    The parts are those between the CRLFs: one split replaces all the searching. A request is
-    believed only if each of its arguments has exactly the header that it would be sent with. The
-    first request that differs (or holds a CRLF, is long, or not all there) is left to the parser that
-    goes step by step: that one alone knows the faults.
+    ``parts`` is the buffer split at CRLF: one split replaces all the searching. A request is
+    accepted only if each argument's length matches its header. The first request that differs (or
+    holds a CRLF, is long or incomplete) is left to the step-by-step parser, which alone reports
+    errors.
     """
     last = len(parts) - 1  # what follows the last CRLF
     begin = 0
@@ -250,7 +249,7 @@ def _scan_short(parts: list[bytes], items: list[Item] | list[list[bytes]]) -> in
 
 
 def split_inline(line: bytes) -> list[bytes]:
-    """The words of a request that was typed into a RESP connection. Raises ProtocolError."""
+    """Split an inline request into arguments. Raises ProtocolError."""
     refuse_browser(line)
     argv: list[bytes] = []
     at = skip_blanks(line, 0)
@@ -275,7 +274,7 @@ def encode_request(argv: Sequence[bytes]) -> bytes:
 
 OK_LINE: Final = b"+OK\r\n"
 _SHORT_BYTES_MAX: Final = 64 * 1024
-# Of a long list, so many items are joined at once, unless they are longer than this.
+# A long list is joined this many items at a time, except for items above the size below.
 _PART_ITEMS: Final = 1000
 _SHORT_ITEM_BYTES_MAX: Final = 1024
 _NULLS: Final = {2: b"$-1\r\n", 3: b"_\r\n"}
@@ -303,7 +302,7 @@ def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
 
 
 def encode_short(results: Sequence[tuple[Reply, int]], protocol: int) -> bytes:
-    """The replies of these results as ``encode_reply`` gives them; b"" if there is much to send."""
+    """Encode the results' replies like ``encode_reply``; b"" if they are too large."""
     if results[0][0] is OK and results.count(results[0]) == len(results):  # those of SETs
         return OK_LINE * len(results)
     parts: list[bytes] = []
@@ -330,7 +329,7 @@ def encode_short(results: Sequence[tuple[Reply, int]], protocol: int) -> bytes:
 
 
 def encode_strings(values: Sequence[bytes | None], protocol: int) -> bytes:
-    """The same for replies that are bytes or None."""
+    """Like ``encode_short_replies``, for replies that are bytes or None."""
     if len(values) == 1 and (value := values[0]) is not None:  # as most often
         return b"$%d\r\n%b\r\n" % (len(value), value) if len(value) <= _SHORT_BYTES_MAX else b""
     if sum(map(len, filter(None, values))) > _SHORT_BYTES_MAX:
@@ -349,7 +348,7 @@ def encode_push(items: Sequence[Reply], protocol: int) -> bytes:
 
 
 def encode_pieces(reply: Reply, protocol: int = 2) -> Pieces:
-    """The same bytes as ``encode_reply``, in pieces, so that large values are not copied."""
+    """Like ``encode_reply``, but in chunks, so that large values are not copied."""
     if isinstance(reply, bytes):
         return Pieces((b"$%d\r\n" % len(reply), reply, _CRLF))
     if isinstance(reply, Later):
@@ -372,7 +371,7 @@ def encode_pieces(reply: Reply, protocol: int = 2) -> Pieces:
 
 
 def _encode_list(reply: list[Reply], protocol: int) -> Pieces:
-    """Short items are joined, and long ones are not copied."""
+    """Encode a list in chunks: short items are joined, and long ones are not copied."""
     pieces, short = Pieces((b"*%d\r\n" % len(reply),)), list[bytes]()
     for item in reply:
         if isinstance(item, bytes) and len(item) < _SHORT_ITEM_BYTES_MAX:
@@ -388,7 +387,7 @@ def _encode_list(reply: list[Reply], protocol: int) -> Pieces:
 
 
 def _encode_parts(parts: Iterator[Reply], protocol: int) -> Pieces:
-    """One list of all. Their own heads say how many elements it has."""
+    """Encode the chunks as one list, whose length is the sum of their headers."""
     pieces, count, kind = Pieces((b"",)), 0, b""
     for part in parts:
         data = encode_reply(part, protocol)
@@ -446,7 +445,7 @@ def _encode_items(reply: Sequence[Reply], protocol: int, slot: int) -> list[byte
 
 
 def error_text(error: KVError, slot: int = 0) -> str:
-    """The line of an error, which begins with its word."""
+    """The RESP line of an error, starting with its code."""
     match error:
         case NotPrimaryError():
             return f"{error.resp_code} {slot} {error.place(slot)}"
@@ -464,10 +463,10 @@ def _utf8(text: str) -> bytes:
     return text.encode("utf-8", "backslashreplace")  # never fails, not even for lone surrogates
 
 
-# The word for NoPrimaryError that clients without a cluster's map understand.
+# The code for NoPrimaryError that clients without cluster support understand.
 LOADING: Final = "LOADING"
 
-# Which error the client library raises, by the first word; for any other word a BadRequestError.
+# The exception that the client library raises, by error code; BadRequestError for any other.
 _ERRORS: Final[dict[str, type[KVError]]] = {
     error.resp_code: error
     for error in (
@@ -524,7 +523,7 @@ _BLOBS: Final = b"$=!"
 
 
 class ReplyParser(Parser):
-    """Takes the replies, RESP2 or RESP3, out of what a server sends.
+    """Incremental parser of RESP2 and RESP3 replies.
 
     Errors are replies too, and not raised. Pushes and attributes are dropped: nobody asked for
     them.
@@ -582,9 +581,9 @@ class ReplyParser(Parser):
         return at
 
     def _take_short(self, parts: list[bytes], replies: list[Reply]) -> int:
-        """Take short strings, integers and OK, up to anything else; returns how many bytes they had.
+        """Parse leading short strings, integers and OKs; returns the bytes consumed.
 
-        Most replies are such. The long way takes them too, in five times the time.
+        Most replies are of these kinds. The general path takes five times as long.
         """
         items, missing = replies, len(parts)
         if self._open:

@@ -1,4 +1,4 @@
-"""The commands on bits. Bit 0 is the highest one of the first byte."""
+"""Bitmap commands. Bit 0 is the highest bit of the first byte."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NO_OFFSET: Final = "bit offset is not an integer or out of range"
 
 
 def parse_offset(text: bytes, bits: int = 1) -> int:
-    """The place of a field of so many bits; raises BadRequestError."""
+    """Parse the offset of a field that is ``bits`` wide; raises BadRequestError."""
     try:
         offset = parse_int(text)
     except BadRequestError:
@@ -53,7 +53,7 @@ def getbit(keys: Keyspace, key: bytes, offset: int) -> Reply:
 
 
 def parse_setbit(argv: Argv) -> tuple[int, int]:
-    """The place and the bit; raises BadRequestError."""
+    """The offset and the bit of SETBIT; raises BadRequestError."""
     offset = parse_offset(argv[2])
     if argv[3] not in {b"0", b"1"}:
         raise BadRequestError("bit is not an integer or out of range")
@@ -79,14 +79,14 @@ def _put_if_changed(keys: Keyspace, key: bytes, value: bytearray | LongString) -
 # ---- Ranges ------------------------------------------------------------------------------------
 
 
-_CHUNK_BYTES: Final = 64 * 1024  # Python serves no other thread while it works on one
+_CHUNK_BYTES: Final = 64 * 1024  # one chunk is processed without releasing the GIL
 _ELEMENT_BYTES: Final = 256  # that take as long as one element of a collection
 
 
 def _chunks(
     keys: Keyspace, value: bytes | LongString, span: range
 ) -> Iterator[tuple[int, int, int]]:
-    """A span of bits in chunks: the position after each, how many bits it has, and these as an integer."""
+    """Split a span of bits into chunks: (end position, bit count, the bits as an integer)."""
     for start in span[:: 8 * _CHUNK_BYTES]:
         stop = min(start + 8 * _CHUNK_BYTES, span.stop)
         keys.blocks.require_few((stop - start) // (8 * _ELEMENT_BYTES))
@@ -204,7 +204,7 @@ class _Operation(NamedTuple):
     overflow: bytes = b"WRAP"  # or SAT or FAIL
 
     def fitted(self, number: int) -> int | None:
-        """The number as this field can hold it; None if it does not fit and that is an error."""
+        """Apply the overflow policy to ``number``; None if it overflows under FAIL."""
         low = -(1 << (self.bits - 1)) if self.is_signed else 0
         high = low + (1 << self.bits) - 1
         if low <= number <= high:
@@ -248,7 +248,7 @@ def _only_reads(argv: Argv) -> bool:
 
 
 def _place(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
-    """Whether a field is signed, its size and its place."""
+    """Parse a field's type and offset into (is_signed, bits, offset)."""
     found = _TYPE.fullmatch(kind)
     if found is None or (bits := int(found[2])) > (64 if found[1] == b"i" else 63):
         raise BadRequestError(
@@ -273,7 +273,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Re
 
     BITFIELD_RO: Like BITFIELD, but can only read.
 
-    The value grows even if nothing comes to stand there.
+    The value grows even if nothing is written there.
     """
     value = edit_string(keys, key)
     ends = [(each.offset + each.bits + 7) // 8 for each in operations if each.name != b"GET"]
@@ -303,7 +303,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Re
 
 
 def _field(value: bytes | bytearray | LongString, offset: int, bits: int) -> int:
-    """Some bits as an integer; zeros follow the string."""
+    """Read a bit field as an unsigned integer. The string is padded with zeros."""
     first, end = offset // 8, (offset + bits + 7) // 8
     number = int.from_bytes(value[first:end].ljust(end - first, b"\0"))
     return number >> (8 * end - offset - bits) & ((1 << bits) - 1)

@@ -1,4 +1,4 @@
-"""The commands on hashes."""
+"""Hash commands."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def hscan(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def pairs_of(argv: Argv) -> Argv:
-    """Fields and values in turns. Raises BadRequestError for a field without a value."""
+    """Alternating fields and values. Raises BadRequestError for a field without a value."""
     if len(argv) % 2:
         raise wrong_arity(argv[0].decode())
     return argv[2:]
@@ -192,13 +192,12 @@ def hdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
 
 
 def _number(fields: Fields, name: bytes) -> bytes:
-    """What a field holds that a command adds to."""
     value = fields.get(name)
     return b"0" if value is None else value
 
 
 def _replace_value(fields: Fields, name: bytes, number: bytes) -> None:
-    """Set a field, which goes on to expire when it did."""
+    """Set a field, and keep its expiry."""
     if isinstance(fields, ExpiringFields) and name in fields:
         fields = fields.values
     fields.put(name, number)
@@ -277,7 +276,7 @@ def parse_names(argv: Argv) -> Argv:
 
 
 def _split_fields(words: Argv, width: int = 1) -> tuple[Argv, Argv]:
-    """The options, and what stands behind ``FIELDS numfields``: so many words for each field.
+    """Split into the options and the ``width`` arguments per field after ``FIELDS numfields``.
 
     Options may stand on both sides. Raises BadRequestError.
     """
@@ -303,7 +302,7 @@ def _parse_field_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
 
 
 class ExpireFieldsOptions(NamedTuple):
-    """The arguments of HEXPIRE and its kin."""
+    """The arguments of HEXPIRE, HPEXPIRE, HEXPIREAT and HPEXPIREAT."""
 
     options: ExpireOptions
     names: Argv
@@ -376,7 +375,7 @@ def _deadline_ms(keys: Keyspace, fields: ExpiringFields, name: bytes) -> int | N
 
 
 def _expire(keys: Keyspace, fields: ExpiringFields, name: bytes, deadline: Deadline) -> int:
-    """Let a field expire then, or delete it if that has passed."""
+    """Set a field's expiry, or delete the field if that time has passed."""
     if keys.moment.has_passed(deadline):
         fields.remove(name)
         return _DELETED
@@ -452,7 +451,7 @@ def hgetdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
 def _parse_field_options(
     options: Argv, command: bytes, flags: frozenset[bytes], otherwise: bytes
 ) -> tuple[set[bytes], Expiry | None]:
-    """The flags among these options, and the time. ``otherwise`` is the flag in the place of a time.
+    """Parse the flags and the expiry. ``otherwise`` is the flag that excludes an expiry.
 
     Raises BadRequestError.
     """

@@ -1,4 +1,4 @@
-"""HyperLogLogs: about how many different elements were added, in 12 KB at most.
+"""HyperLogLog: estimates the number of distinct elements, in at most 12 KB.
 
 An element's hash says which of 16,384 registers it belongs to, and how long a run of zeros it has.
 A register keeps the longest run. The value is a string in Redis' own format:
@@ -10,8 +10,8 @@ A register keeps the longest run. The value is a string in Redis' own format:
             01nnnnnn nnnnnnnn  the same for more of them
             1vvvvvnn           n+1 registers are v+1
 
-The same registers can be written in several sparse ways. Changes are made as Redis makes them, so
-that its bytes are the same, but for rare cases when many registers change at once.
+The same registers have several sparse encodings. Changes are made as Redis makes them, so that the
+bytes are the same, except in rare cases when many registers change at once.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 
 commands: Final = Commands("hyperloglog", level=6)
 
-# Its hash is computed in Python, on each node, while the store is held.
+# Its hash is computed in Python, on each node, under the store lock.
 ELEMENT_BYTES_MAX: Final = 64 * 1024
 
 _INDEX_BITS: Final = 14
 _REGISTERS: Final = 1 << _INDEX_BITS
 _HASH_BITS: Final = 64 - _INDEX_BITS  # that make a run of zeros
 _HEADER_BYTES: Final = 16
-_ENCODING: Final = 4  # where it stands
+_ENCODING: Final = 4
 _DENSE: Final = 0
 _SPARSE: Final = 1
 _DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
 _SPARSE_BYTES_MAX: Final = 3000  # Redis' hll-sparse-max-bytes
 _SPARSE_VALUE_MAX: Final = 32
-# The sparse encoding is written anew for so many elements at once.
+# With more elements than this, the sparse encoding is rebuilt rather than edited.
 _MANY: Final = 100
 _EMPTY: Final = b"HYLL\x01" + bytes(11) + b"\x7f\xff"
-# In the last byte of the count: registers have changed since.
+# In the last byte of the cached count: registers have changed since.
 _IS_OLD: Final = 0x80
 
 
 class NoHyperLogLogError(BadRequestError):
-    """The key holds another string."""
+    """The key holds a string that is not a HyperLogLog."""
 
     resp_code = "WRONGTYPE"
 
@@ -61,7 +61,7 @@ class NoHyperLogLogError(BadRequestError):
 
 
 class CorruptHyperLogLogError(BadRequestError):
-    """The string begins as a HyperLogLog does, and has not as many registers."""
+    """The string has a HyperLogLog header, but the wrong number of registers."""
 
     resp_code = "INVALIDOBJ"
 
@@ -91,7 +91,7 @@ def _hash(element: bytes) -> int:
 
 
 def _place(element: bytes) -> tuple[int, int]:
-    """The register of an element, and the value that it has at least."""
+    """An element's register index, and its rank: the register's minimum value."""
     number = _hash(element)
     rest = number >> _INDEX_BITS | 1 << _HASH_BITS
     return number % _REGISTERS, (rest & -rest).bit_length()
@@ -133,7 +133,7 @@ def _to_dense(registers: bytes) -> bytes:
 
 
 def _highest(one: bytes, other: bytes) -> bytes:
-    """The higher one of each two registers."""
+    """The element-wise maximum of two register arrays."""
     first, second = int.from_bytes(one), int.from_bytes(other)
     # The top bit of a byte stays if nothing has to be borrowed from it.
     is_first = ((first | _ONES << 7) - second) >> 7 & _ONES
@@ -145,9 +145,9 @@ def _highest(one: bytes, other: bytes) -> bytes:
 _IS_VALUE: Final = 0x80
 _ZEROS_MAX: Final = 64  # registers that one byte stands for
 _VALUES_MAX: Final = 4
-# A long run of zeros, or some of the words that are one byte.
+# A two-byte run of zeros (XZERO), or several one-byte opcodes.
 _WORDS: Final = re.compile(rb"[\x40-\x7f][\x00-\xff]|[^\x40-\x7f]{1,128}")
-# By such a word: how many registers it stands for, and these registers.
+# By one-byte opcode: how many registers it covers, and their values.
 _SPANS: Final = bytes((byte & 3 if byte & _IS_VALUE else byte & _LOW) + 1 for byte in range(256))
 _VALUES: Final = [
     bytes([(byte >> 2 & 31) + 1 if byte & _IS_VALUE else 0]) * _SPANS[byte] for byte in range(256)
@@ -180,7 +180,7 @@ def _from_sparse(data: bytes) -> bytes:
 
 
 def _run(value: int, count: int) -> bytes:
-    """So many registers with this value."""
+    """The opcode for ``count`` registers with this value."""
     if not count:
         return b""
     if value:
@@ -192,15 +192,15 @@ _RUNS: Final = re.compile(rb"\0+|([^\0])\1{0,3}")
 
 
 def _to_sparse(registers: bytes) -> bytes:
-    """The shortest way to write these."""
+    """The shortest sparse encoding of the registers."""
     runs = (match[0] for match in _RUNS.finditer(registers))
     return b"".join([_run(run[0], len(run)) for run in runs])
 
 
 def _find(data: bytearray, index: int) -> tuple[int, int, int, int]:
-    """The word that has a register: where it stands, its first register, how many it has.
+    """Find the opcode that covers a register.
 
-    And where the word before it stands.
+    Returns its offset, its first register, its span, and the offset of the previous opcode.
     """
     first, before = 0, _HEADER_BYTES
     for match in _WORDS.finditer(data, _HEADER_BYTES):
@@ -219,7 +219,7 @@ def _find(data: bytearray, index: int) -> tuple[int, int, int, int]:
 
 
 def _join(data: bytearray, at: int) -> None:
-    """Make one word of equal neighbours, among the next five words."""
+    """Merge adjacent opcodes with equal values, among the next five."""
     for _ in range(5):
         if at + 1 >= len(data):
             return
@@ -238,7 +238,7 @@ def _join(data: bytearray, at: int) -> None:
 
 
 class HyperLogLog:
-    """A value that changes."""
+    """A mutable HyperLogLog in Redis' string format."""
 
     def __init__(self, data: bytes | None) -> None:
         """None: there is none yet."""
@@ -253,7 +253,7 @@ class HyperLogLog:
         return _registers(bytes(self._data))
 
     def raise_register(self, index: int, value: int) -> bool:
-        """Let a register have at least this value; whether that is a change."""
+        """Raise a register to at least ``value``; returns whether it changed."""
         if self._data[_ENCODING] == _SPARSE:
             return self._raise_sparse(index, value)
         byte, shift = divmod(index * 6, 8)
@@ -286,7 +286,7 @@ class HyperLogLog:
         return self.raise_register(index, value)
 
     def add(self, elements: Sequence[bytes]) -> bool:
-        """Whether any register has changed."""
+        """Add elements; returns whether any register changed."""
         places = [*map(_place, elements)]
         if len(places) <= _MANY or self._data[_ENCODING] == _DENSE:
             return sum([self.raise_register(*place) for place in places]) > 0
@@ -296,7 +296,7 @@ class HyperLogLog:
         return self.merge(bytes(registers))
 
     def merge(self, registers: bytes) -> bool:
-        """Let each register have at least the value that it has here; whether any has changed."""
+        """Merge other registers into this one; returns whether any changed."""
         own = self.registers()
         highest = _highest(own, registers)
         if self._data[_ENCODING] == _SPARSE and max(highest) <= _SPARSE_VALUE_MAX:
@@ -308,7 +308,7 @@ class HyperLogLog:
         return highest != own
 
     def make_dense(self) -> bytes:
-        """Keep the registers in the dense encoding; returns the value, whose count is as new as before."""
+        """Convert to the dense encoding and return the value. The cached count stays valid."""
         if self._data[_ENCODING] == _SPARSE:
             self.fill(self.registers())
         return bytes(self._data)
@@ -326,7 +326,7 @@ def _registers(data: bytes) -> bytes:
 
 
 def _joined(values: Iterable[bytes]) -> bytes:
-    """The registers that all elements of these would have made."""
+    """The registers of the union of these HyperLogLogs."""
     registers = bytes(_REGISTERS)
     for data in values:
         registers = _highest(registers, _registers(data))
@@ -341,7 +341,7 @@ _ERTL_FACTOR: Final = 0.7213475204444817  # 1 / (2 ln 2): not every machine has 
 
 
 def _estimate(registers: bytes) -> int:
-    """About how many elements there were. Raises CorruptHyperLogLogError."""
+    """Estimate the cardinality from the registers. Raises CorruptHyperLogLogError."""
     total = _REGISTERS * _tau(1 - registers.count(_HASH_BITS + 1) / _REGISTERS)
     for value in range(_HASH_BITS, 0, -1):
         total = (total + registers.count(value)) / 2
@@ -377,7 +377,7 @@ def _tau(x: float) -> float:
 
 @lru_cache(maxsize=256)
 def _count(data: bytes) -> int:
-    """The estimate of a value. Redis writes it into the value; here a read changes nothing."""
+    """The cardinality of a value. Redis caches it in the value; here a read changes nothing."""
     if not data[_HEADER_BYTES - 1] & _IS_OLD:
         return int.from_bytes(data[_HEADER_BYTES - 8 : _HEADER_BYTES], "little")
     return _estimate(_registers(data))
@@ -477,7 +477,7 @@ def pfdebug(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def _shown_words(data: bytes) -> bytes:
-    """Each word of the sparse encoding, such as ``Z:16383 v:1,1``."""
+    """The opcodes of the sparse encoding as text, such as ``Z:16383 v:1,1``."""
     shown = []
     for match in _WORDS.finditer(data, _HEADER_BYTES):
         words = match[0]

@@ -1,4 +1,4 @@
-"""INCREX: adds to a number within bounds, and lets it expire."""
+"""INCREX: increments a number within bounds, and sets its expiry."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ class IncrexOptions(NamedTuple):
     amount: Decimal
     lower: Decimal
     upper: Decimal
-    saturates: bool  # goes as far as a bound, where others do nothing
+    saturates: bool  # clamp to the bound, rather than do nothing
     expiry: Expiry | None
-    if_none: bool  # ENX: only a key without a deadline gets one
+    if_none: bool  # ENX: only a key without an expiry gets one
     persists: bool
 
 
@@ -112,7 +112,7 @@ def increx(keys: Keyspace, key: bytes, options: IncrexOptions) -> Reply:
 
 
 class _Digits(Double):
-    """A number with all digits that are kept of it. A float may have fewer."""
+    """A Double that keeps its exact decimal digits, of which a float may have fewer."""
 
     text = b""
 

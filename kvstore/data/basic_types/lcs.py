@@ -20,17 +20,17 @@ from kvstore.protocol.replies import Argv, Reply
 
 commands: Final = Commands("string")
 
-# The product of both lengths, as in Redis. At most, the rows take 16 MiB for a moment.
+# The product of both lengths, as in Redis. The rows briefly take up to 16 MiB.
 CELLS_MAX: Final = 2**27
 
 
 class Options(NamedTuple):
-    """What LCS is to tell."""
+    """The options of LCS."""
 
     only_length: bool = False
-    places: bool = False  # where the common parts are, instead of what they are
+    places: bool = False  # IDX: the positions of the matches, instead of their text
     with_lengths: bool = False
-    length_min: int = 0  # of the parts whose places are told
+    length_min: int = 0  # of the matches that are reported
 
 
 def parse_lcs(argv: Argv) -> Options:
@@ -85,13 +85,13 @@ def lcs(keys: Keyspace, names: Argv, options: Options) -> Reply:
 
 
 def growth(one: bytes, another: bytes) -> list[int]:
-    """For each beginning of ``one``, from the empty one on: where its LCS with ``another`` grows.
+    """The bit-parallel LCS table: one row for each prefix of ``one``, from the empty one on.
 
     Bit j is 1 if the LCS is longer with ``another[: j + 1]`` than with ``another[:j]``.
     """
     all_places = (1 << len(another)) - 1
     places = {byte: _places(another, byte) for byte in set(one)}
-    stays = all_places  # the bits of the row, turned round
+    stays = all_places  # the row's bits, inverted
     rows = [0]
     for byte in one:
         matching = stays & places[byte]
@@ -101,14 +101,14 @@ def growth(one: bytes, another: bytes) -> list[int]:
 
 
 def _places(text: bytes, byte: int) -> int:
-    """The places of this byte as bits; bit 0 is the first place."""
+    """A bit mask of the positions of ``byte`` in ``text``; bit 0 is the first position."""
     digits = bytearray(b"0" * 256)
     digits[byte] = ord("1")
     return int(text[::-1].translate(digits) or b"0", 2)
 
 
 def common_bytes(one: bytes, another: bytes, rows: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """The places of each common byte in both texts, from the last one to the first.
+    """The positions of each common byte in both strings, from the last to the first.
 
     There may be several longest common texts. This finds the one that Redis finds.
     """
@@ -125,7 +125,7 @@ def common_bytes(one: bytes, another: bytes, rows: Sequence[int]) -> Iterator[tu
 
 
 def _parts(pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int, int]]:
-    """Where each part that is in one piece begins in both texts, and how long it is."""
+    """Each contiguous match: its start in both strings, and its length."""
     count = 1
     for (i, j), (next_i, next_j) in pairwise([*pairs, (-2, -2)]):
         if (next_i, next_j) == (i - 1, j - 1):

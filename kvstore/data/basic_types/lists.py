@@ -1,4 +1,4 @@
-"""The commands on lists.
+"""List commands.
 
 The blocking commands answer as in Redis' transactions: at once, and with null if there is nothing.
 """
@@ -60,7 +60,7 @@ def parse_range(argv: Argv) -> tuple[int, int]:
 
 
 def _bounds(indexes: tuple[int, int], length: int) -> tuple[int, int]:
-    """The same for a list of this length, as in a slice of Python."""
+    """Convert inclusive, possibly negative indexes to the bounds of a Python slice."""
     first, last = (index + length if index < 0 else index for index in indexes)
     return max(first, 0), last + 1
 
@@ -75,7 +75,7 @@ def lrange(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
 
 
 def _index(word: bytes, elements: BlockList) -> int | None:
-    """The place that an index names, which may count from the end; None: there is none."""
+    """Resolve an index, which may count from the end; None if it is out of range."""
     index = parse_int(word)
     index += len(elements) if index < 0 else 0
     return index if 0 <= index < len(elements) else None
@@ -162,7 +162,7 @@ def push(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def parse_linsert(argv: Argv) -> int:
-    """How many places after the pivot the new element stands; raises BadRequestError."""
+    """The new element's offset from the pivot, 0 or 1; raises BadRequestError."""
     try:
         return (b"BEFORE", b"AFTER").index(argv[2].upper())
     except ValueError:
@@ -233,7 +233,7 @@ def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
 def _pop(
     keys: Keyspace, key: bytes, elements: BlockList, count: int, *, left: bool
 ) -> Sequence[bytes]:
-    """Remove so many elements at an end, the outermost first."""
+    """Pop ``count`` elements from one end, the outermost first."""
     length = len(elements)
     if count == 1:
         found = [elements.pop(left=left)]
@@ -248,7 +248,7 @@ def _pop(
 
 
 def parse_pop(argv: Argv) -> int | None:
-    """The same as ``parse_pop_count``, with another error for too many words."""
+    """Like ``parse_pop_count``, with another error for too many arguments."""
     if len(argv) > 3:
         raise wrong_arity(argv[0].decode())
     return parse_pop_count(argv)
@@ -333,7 +333,7 @@ def parse_lmove(argv: Argv) -> tuple[bytes, bytes]:
 
 
 def parse_blmove(argv: Argv) -> tuple[bytes, bytes]:
-    """The same for BLMOVE, which also has a timeout."""
+    """Like ``parse_lmove``, and validate the timeout of BLMOVE."""
     ends = parse_lmove(argv)
     parse_wait_ms(argv[5])
     return ends

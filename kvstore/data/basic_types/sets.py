@@ -1,4 +1,4 @@
-"""The commands on sets. A set is a map without values."""
+"""Set commands. A set is a map without values."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def _all_members(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
 
 
 def _held(names: Collection[bytes], members: BlockMap) -> list[bytes]:
-    """Those of the names that a set has."""
+    """The names that are members of the set."""
     if len(members) < READ_ALONE * len(names):
         held: Collection[bytes] = {*members.names()}
     else:

@@ -1,4 +1,4 @@
-"""The commands on strings. See ``kvstore/data/engine/command_declaration.py`` for how they are declared.
+"""String commands. See ``kvstore/data/engine/command_declaration.py`` for how they are declared.
 
 Replies and errors are those of Redis 7.
 """
@@ -174,7 +174,7 @@ def _level_of_set(argv: Argv) -> int:
 def split_options(
     words: Argv, flags: Set[bytes], valued: Set[bytes]
 ) -> tuple[set[bytes], dict[bytes, bytes]]:
-    """The flags among these words, and the options that take a value. Raises BadRequestError."""
+    """Split arguments into flags and options with a value. Raises BadRequestError."""
     found: set[bytes] = set()
     values: dict[bytes, bytes] = {}
     rest = iter(words)
@@ -239,7 +239,7 @@ def set_(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> Reply
 
 
 def _put(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> None:
-    """Set a key that ``get`` has looked for."""
+    """Store SET's value and expiry. The caller has already looked the key up with ``get``."""
     if options.expiry is not None:
         keys.put(key, value, keys.deadline_after(options.expiry))
         keys.tell("expire", key)
@@ -308,7 +308,7 @@ def cas(keys: Keyspace, key: bytes, value: bytes, expected: int) -> Reply:
 
 
 def pairs_of(argv: Argv) -> Argv:
-    """Keys and values in turns. Raises BadRequestError for a key without a value."""
+    """Alternating keys and values. Raises BadRequestError for a key without a value."""
     if len(argv) % 2 == 0:
         raise wrong_arity(argv[0].decode())
     return argv[1:]
@@ -334,7 +334,7 @@ def msetnx(keys: Keyspace, words: Argv) -> Reply:
 class MsetexOptions(NamedTuple):
     """The arguments of MSETEX."""
 
-    words: Argv  # keys and values in turns
+    words: Argv  # alternating
     options: SetOptions
 
     @property

@@ -1,10 +1,10 @@
-"""Lists.
+"""``BlockList``: the storage of lists.
 
-    FF value                stands in a block, in order
+    FF value                one element of a block, in list order
 
-The boundary of a block is a number in hexadecimal digits. Blocks at the ends get the numbers next to
-those that are there. One that comes between two gets more digits. If many come to the same place, all
-blocks get new numbers from time to time.
+A block's boundary is a hexadecimal number. Blocks added at the ends get the adjacent numbers. One
+inserted between two gets more digits. After many insertions at the same position, all blocks are
+renumbered.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _SEARCH_COST: Final = 5  # elements that are read in the time that the search of
 
 
 class BlockList(Collection):
-    """A list. A change at an end takes the same time however long it is."""
+    """A list of bytes. Pushes and pops take the same time however long it is."""
 
     def push(self, *values: bytes, left: bool) -> None:
         """Add elements at one end, one after the other."""
@@ -74,7 +74,7 @@ class BlockList(Collection):
         return unescape(value)
 
     def fill(self, values: Iterable[bytes]) -> None:
-        """Replace everything by these. Faster than ``push`` for each."""
+        """Replace the contents with ``values``. Faster than ``push`` for each."""
         elements = escape_all([*values])
         self.clear()
         if sum(map(len, elements)) + len(elements) <= WHOLE_BYTES_MAX:
@@ -96,13 +96,13 @@ class BlockList(Collection):
         self._write(at, self._joined(at, elements), 0)
 
     def slice(self, start: int, stop: int) -> list[bytes]:
-        """The elements from one index to before another."""
+        """The elements with indexes in [start, stop)."""
         return self._read(start, stop, _values)
 
     def indexes(
         self, value: bytes, *, backwards: bool = False, length: int | None = None
     ) -> Iterator[int]:
-        """Where a value stands, in order or from the end on, among the first ``length`` elements."""
+        """The indexes of a value among the first ``length`` elements, from either end."""
         total = len(self)
         length = total if length is None else length
         within = range(total - length, total) if backwards else range(length)
@@ -110,7 +110,7 @@ class BlockList(Collection):
             yield from (start + place for place in places if start + place in within)
 
     def remove(self, value: bytes, limit: int, *, backwards: bool = False) -> int:
-        """Remove a value up to so many times, from one end on; returns how often it was there."""
+        """Remove up to ``limit`` occurrences of a value, from either end; returns how many."""
         count = 0
         found: list[tuple[int, list[int]]] = []
         for at, _, places in self._matches(value, len(self), backwards=backwards):
@@ -118,7 +118,7 @@ class BlockList(Collection):
             count += len(found[-1][1])
             if count == limit:
                 break
-        # The last block first: if it goes, or becomes one with a neighbour, those before it stay.
+        # The last block first: if it is deleted or merged, the indexes before it stay valid.
         for at, places in sorted(found, reverse=True):
             elements = self._sorted(self._block(at))
             gone = {*places}
@@ -129,7 +129,7 @@ class BlockList(Collection):
     def _matches(
         self, value: bytes, length: int, *, backwards: bool
     ) -> Iterator[tuple[int, int, list[int]]]:
-        """The blocks that have a value: the index of their first element, and its places there.
+        """For each block with the value: its index, its first element's index, the match offsets.
 
         The search ends with the block in which it has passed ``length`` elements.
         """
@@ -171,7 +171,7 @@ class BlockList(Collection):
         return first
 
     def _spread(self) -> None:
-        """Give all blocks new boundaries, with room for others between them."""
+        """Give all blocks new, evenly spaced boundaries."""
         directory = self._directory
         assert directory is not None
         start = int(_FIRST, 16) - len(directory.keys) // 2 * ROOM
@@ -187,7 +187,7 @@ def _values(block: bytes) -> list[bytes]:
 
 
 def _outwards(elements: Sequence[bytes], *, left: bool) -> bytes:
-    """Elements as they stand beyond one end, the first of them next to it."""
+    """Encode elements in the order that pushing them one by one at this end gives."""
     return block_of(b"", elements[::-1] if left else elements)
 
 

@@ -1,9 +1,9 @@
-"""Names and their values, in the order of names: hashes, sets, sorted sets, streams.
+"""``BlockMap``: the ordered map behind hashes, sets, sorted sets and streams.
 
-    FF name FE value        stands in a block, in no order
+    FF name FE value        one element of a block; a block is not sorted
 
-A map that is kept whole has the order in which the names came, for ``names`` and ``words``. All others
-see names in the order of their bytes.
+An inline map returns ``names`` and ``flat_items`` in insertion order. All other methods see the
+names in byte order.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvstore.data.engine.collection import (
 )
 
 VALUE: Final = b"\xfe"
-_MANY: Final = 100  # ranks from which on they are looked up together
+_MANY: Final = 100  # more ranks than this are looked up in one pass
 _FIRST_BATCH: Final = 64
 _RANK_COST: Final = 50  # elements that are read in the time that one ``rank`` takes
 _SCANNED_BYTES_MAX: Final = 256 * 1024  # in one step, whatever a client asks for
@@ -43,7 +43,7 @@ _FIRST: Final = itemgetter(0)  # names alone compare in a third of the time of p
 
 
 class BlockMap(Collection):
-    """A map. Its time for a name hardly depends on how many there are."""
+    """An ordered map of bytes to bytes. A lookup's cost hardly depends on the size."""
 
     _fill_factor = MAP_FILL_FACTOR
 
@@ -62,11 +62,11 @@ class BlockMap(Collection):
         return unescape(block[start:] if end < 0 else block[start:end])
 
     def put(self, name: bytes, value: bytes = b"") -> bool:
-        """Set the value of a name; whether the name is new."""
+        """Set the value of a name; returns whether the name is new."""
         return self.exchange(name, value) is None
 
     def exchange(self, name: bytes, value: bytes) -> bytes | None:
-        """Set the value of a name; the former one, or None if the name is new."""
+        """Set the value of a name; returns the old value, or None if the name is new."""
         name = escape(name)
         value = escape(value)
         mark = ELEMENT + name + VALUE
@@ -85,7 +85,7 @@ class BlockMap(Collection):
         return unescape(old_value)
 
     def remove(self, name: bytes) -> bool:
-        """Whether the name was there."""
+        """Remove a name; returns whether it was there."""
         return self.pop(name) is not None
 
     def pop(self, name: bytes) -> bytes | None:
@@ -104,18 +104,18 @@ class BlockMap(Collection):
         return unescape(block[value_at:end])
 
     def put_all(self, pairs: Iterable[Pair]) -> int:
-        """``put`` each of these; how many names are new."""
+        """Set all pairs; returns how many names are new."""
         values = dict(pairs)
         return len(values) - len(self.exchange_all(values))
 
     def remove_all(self, names: Sequence[bytes]) -> int:
-        """``remove`` each of these; how many were there."""
+        """Remove the names; returns how many existed."""
         if len(names) <= NAMES_ALONE_MAX:
             return sum([self.remove(name) for name in names])
         return len(self._take_encoded(escape_all([*dict.fromkeys(names)])))
 
     def fill(self, pairs: Iterable[Pair]) -> None:
-        """Replace everything by these. Faster than ``put`` for each."""
+        """Replace the contents with ``pairs``. Faster than ``put`` for each."""
         # No list of pairs here and below: the garbage collector would look at each of them.
         plain = dict(pairs)
         names, values = escape_all([*plain]), escape_all([*plain.values()])
@@ -131,7 +131,7 @@ class BlockMap(Collection):
     # ---- Many names, block by block ----
 
     def get_all(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
-        """The values of those of these names that are there."""
+        """The values of the names that exist."""
         names = [*dict.fromkeys(names)]
         self._blocks.require_few(READ_ALONE * len(names))
         if len(names) <= NAMES_ALONE_MAX:
@@ -143,7 +143,7 @@ class BlockMap(Collection):
         return _decoded(found, names, encoded)
 
     def take_all(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
-        """Remove these names; the values of those that were there."""
+        """Remove the names; returns the values of those that existed."""
         names = [*dict.fromkeys(names)]
         if len(names) <= NAMES_ALONE_MAX:
             return {name: value for name in names if (value := self.pop(name)) is not None}
@@ -162,7 +162,7 @@ class BlockMap(Collection):
         return found
 
     def exchange_all(self, pairs: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-        """Set the values of these names; the former ones of those that were there."""
+        """Set all pairs; returns the old values of the names that existed."""
         if not self.part:
             self.fill(pairs.items())
             return {}
@@ -184,7 +184,7 @@ class BlockMap(Collection):
         return _decoded(found, names, encoded)
 
     def _by_block(self, names: Sequence[bytes]) -> Iterator[tuple[int, Sequence[bytes]]]:
-        """The blocks to which encoded names belong, which are in order, with the names of each."""
+        """Group sorted, encoded names by block: (block index, names)."""
         if self._directory is None:
             yield 0, names
             return
@@ -203,10 +203,10 @@ class BlockMap(Collection):
             yield at, names[start:stop]
             start = stop
 
-    # ---- Any of them ----
+    # ---- Random sampling ----
 
     def draw(self, ranks: Iterable[int]) -> list[Pair]:
-        """As many pairs as there are ranks, a different one for each. Faster than ``pick``."""
+        """One distinct pair per rank, in storage order within a block. Faster than ``at_ranks``."""
         if self._directory is None:
             return self.pick(ranks)
         ranks = [*ranks]
@@ -220,7 +220,7 @@ class BlockMap(Collection):
         return _pairs(found)
 
     def take(self, ranks: Iterable[int]) -> list[Pair]:
-        """``draw`` pairs, and remove them."""
+        """Like ``sample``, and remove the pairs."""
         ranks = [*ranks]
         if self._directory is None or len(ranks) == 1:
             pairs = self.draw(ranks)
@@ -243,21 +243,21 @@ class BlockMap(Collection):
         self._write_all(written)
         return _pairs(found)
 
-    # ---- All of them ----
+    # ---- Iteration ----
 
     def words(self) -> list[bytes]:
-        """All names and values in turns."""
+        """All names and values, alternating."""
         if self._directory is None:
             return _words(self.part)
         return [word for words in self.word_groups() for word in words]
 
     def word_groups(self) -> Iterator[list[bytes]]:
-        """The same for each part of a reply: see ``Blocks.reply``."""
+        """Like ``flat_items``, in one list per reply chunk: see ``Blocks.build_reply``."""
         if self._directory is None:
             yield _words(self.part)
             return
         self._blocks.require_few(len(self))
-        # One after the other: Python serves no other thread while it takes one long text apart.
+        # Block by block: splitting one long string would hold the GIL throughout.
         found: list[bytes] = []
         for at in range(len(self._directory.keys)):
             found += _words(self._block(at))
@@ -276,7 +276,7 @@ class BlockMap(Collection):
     def names(self) -> list[bytes]:
         return self.words()[::2]
 
-    # ---- By their order ----
+    # ---- By rank ----
 
     def rank(self, name: bytes) -> int:
         """How many names come before this one, whether it is there or not."""
@@ -286,16 +286,16 @@ class BlockMap(Collection):
         return before + bisect_left(sorted(map(_name, self._sorted(self._block(at)))), name)
 
     def count_between(self, start: bytes, stop: bytes) -> int:
-        """How many names there are from one to before another."""
+        """The number of names in [start, stop)."""
         self._blocks.require_few(2 * _RANK_COST)
         return self.rank(stop) - self.rank(start)
 
     def slice(self, start: int, stop: int) -> list[Pair]:
-        """The pairs from one rank to before another."""
+        """The pairs with ranks in [start, stop)."""
         return self._read(start, stop, _pairs_in_order)
 
     def names_between(self, start: int, stop: int) -> list[bytes]:
-        """The names from one rank to before another, in their order."""
+        """The names with ranks in [start, stop), in order."""
         return [*unescape_all(self._read(start, stop, _sorted_names))]
 
     def pick(self, ranks: Iterable[int]) -> list[Pair]:
@@ -316,13 +316,13 @@ class BlockMap(Collection):
         return self._directory.find_all(ranks)
 
     def pairs(self, start: bytes, stop: bytes) -> Iterator[Pair]:
-        """The pairs from one name to before another. Change nothing until you have them."""
+        """The pairs with names in [start, stop). Do not change the map while iterating."""
         for element in self._between(start, stop):
             name, _, value = element.partition(VALUE)
             yield unescape(name), unescape(value)
 
     def _between(self, start: bytes, stop: bytes, *, is_reversed: bool = False) -> Iterator[bytes]:
-        """The elements from one name to before another, as they stand in the blocks."""
+        """The encoded elements with names in [start, stop)."""
         start, stop = escape(start), escape(stop)
         first, last = self._place(start), self._place(stop)
         places = range(first, last + 1)
@@ -335,13 +335,13 @@ class BlockMap(Collection):
                 del elements[: bisect_left(elements, start, key=_name)]
             yield from reversed(elements) if is_reversed else elements
 
-    # ---- In steps ----
+    # ---- Scanning ----
 
     def scan(self, position: int, count: int) -> tuple[list[Pair], int]:
-        """At least so many pairs, and the position after them; 0 at the beginning and at the end.
+        """One scan step: at least ``count`` pairs, and the next cursor (0 at the start and the end).
 
-        A name that is there all the while is in one of the steps. Fewer come than ``count`` if they are
-        more than _SCANNED_BYTES_MAX.
+        A name that exists throughout the scan is returned by some step. A step returns fewer than
+        ``count`` pairs if they exceed _SCANNED_BYTES_MAX.
         """
         if self._directory is None:
             words, position = self.words(), 0
@@ -353,7 +353,7 @@ class BlockMap(Collection):
         assert self._directory is not None
         words: list[bytes] = []
         size_bytes = 0
-        keys = self._directory.by_age  # what moves, moves to a newer block
+        keys = self._directory.by_age  # elements only ever move to a newer block
         at = bisect_left(keys, position, key=number_of)
         while at < len(keys) and len(words) < 2 * count and size_bytes < _SCANNED_BYTES_MAX:
             block = self._blocks.get(keys[at])
@@ -366,7 +366,7 @@ class BlockMap(Collection):
     # ---- Blocks ----
 
     def _open(self, name: bytes) -> tuple[int, bytes]:
-        """The block to which an encoded name belongs, and what stands there."""
+        """The index and the bytes of the block that an encoded name belongs to."""
         directory = self._directory
         if directory is None:
             return 0, self.part
@@ -399,7 +399,7 @@ class BlockMap(Collection):
         return blocks_of((directory.firsts[at], *firsts), groups)
 
     def _boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
-        """The shortest beginning of the second name that comes after the first one."""
+        """The shortest prefix of the name in ``after`` that sorts after the name in ``before``."""
         if before is None:
             return b""
         before, after = _name(before), _name(after)
@@ -438,7 +438,7 @@ def _get_some(block: bytes, names: Sequence[bytes], found: dict[bytes, bytes]) -
 
 
 def _take_some(block: bytes, names: Sequence[bytes], found: dict[bytes, bytes]) -> bytes:
-    """The same, and the block without these names."""
+    """Like ``_get_from_block``; returns the block without the names."""
     if len(names) > _FEW:
         first, values = _as_dict(block)
         if values.keys() == {*names}:
@@ -457,7 +457,7 @@ def _take_some(block: bytes, names: Sequence[bytes], found: dict[bytes, bytes]) 
 def _exchange_some(
     block: bytes, names: Sequence[bytes], new: Mapping[bytes, bytes], found: dict[bytes, bytes]
 ) -> bytes:
-    """The same, and the block with the new values of these names."""
+    """Like ``_get_from_block``; returns the block with the names set to their new values."""
     if len(names) > _FEW:
         first, values = _as_dict(block)
         found.update({name: values[name] for name in names if name in values})
@@ -477,7 +477,7 @@ def _exchange_some(
 def _decoded(
     found: dict[bytes, bytes], names: Sequence[bytes], encoded: Sequence[bytes]
 ) -> dict[bytes, bytes]:
-    """What was found for encoded names, as clients know it."""
+    """Unescape the names and values in ``found``."""
     if encoded is not names:
         found = {
             name: found[code] for name, code in zip(names, encoded, strict=True) if code in found
@@ -496,7 +496,7 @@ def _name(element: bytes) -> bytes:
 
 
 def _sorted_names(block: bytes) -> list[bytes]:
-    """The names of a block as they stand there. They too are in the order of the names."""
+    """The encoded names of a block, sorted. Encoding preserves their order."""
     return sorted(block.replace(VALUE, ELEMENT).split(ELEMENT)[1::2])
 
 

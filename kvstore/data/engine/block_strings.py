@@ -1,6 +1,6 @@
-"""Strings, whole or in blocks, as commands see them.
+"""Access to string values, whether they are inline or in blocks.
 
-A command that needs a part of a long string reads the blocks of that part alone, and writes no others.
+A command on a range of a long string reads and writes only the blocks of that range.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ VALUE_BYTES_MAX: Final = 512 * 1024 * 1024
 
 
 class LongString:
-    """A string in blocks, which can be sliced like bytes. What is written stays here until ``save``."""
+    """A string in blocks that can be sliced like bytes. Writes are buffered until ``save``."""
 
     def __init__(self, blocks: Blocks, pointer: bytes) -> None:
         self._blocks = blocks
@@ -37,7 +37,7 @@ class LongString:
         return data[start - first * PIECE_BYTES : max(end - first * PIECE_BYTES, 0)]
 
     def __setitem__(self, part: slice, data: bytes) -> None:
-        """Write as many bytes as the part has, or beyond the end."""
+        """Overwrite from the slice's start on. The string grows if necessary."""
         start, at = part.start, 0
         while at < len(data):
             number, offset = divmod(start + at, PIECE_BYTES)
@@ -47,7 +47,6 @@ class LongString:
         self._size = max(self._size, start + at)
 
     def extend(self, data: bytes) -> None:
-        """Add to its end."""
         self[self._size :] = data
 
     @property
@@ -56,7 +55,7 @@ class LongString:
         return any(block != self._saved(number) for number, block in self._changed.items())
 
     def save(self) -> bytes:
-        """Write the pieces that have changed. Returns the pointer that the value has to get."""
+        """Write the changed chunks. Returns the value's new pointer."""
         pointer = with_length(self._pointer, self._size)
         for number, piece in self._changed.items():
             self._blocks.put(piece_key(pointer, number), piece)
@@ -90,13 +89,13 @@ def as_reply(keys: Keyspace, value: Value | None) -> Reply:
 
 
 def edit_string(keys: Keyspace, key: bytes) -> bytearray | LongString:
-    """The string that a key holds, or an empty one, to write to it. ``save_string`` keeps it."""
+    """A key's string, or an empty one, for editing. ``save_string`` stores it."""
     value = find_string(keys, key)
     return value if isinstance(value, LongString) else bytearray(value or b"")
 
 
 def save_string(keys: Keyspace, key: bytes, value: bytearray | LongString, event: str) -> None:
-    """Set a key to a string that was edited. It expires when it did."""
+    """Store an edited string, and keep the key's expiry."""
     if isinstance(value, LongString):
         keys.update(key, LONG_STRING, (value.save(),), event)
     else:

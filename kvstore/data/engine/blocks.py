@@ -1,17 +1,17 @@
-"""Values in blocks, so that a change costs what it changes.
+"""Block storage for large values, so that a write costs in proportion to what it changes.
 
-A *block* holds neighbouring elements of a collection, or a piece of a long string. All blocks of a
-store are rows of one table. A value has a *pointer* to its own: an id that never comes back. Here the
-blocks of each value are a dict of their own: so a value goes at once, however many blocks it has.
+A *block* holds neighbouring elements of a collection, or a chunk of a long string. All blocks of a
+store are rows of one table. A value has a *pointer* to its blocks: an id that is never reused. In
+memory each value's blocks have their own dict, so deleting a value takes constant time.
 
-Rule 1: blocks are never changed in place. A save that is under way, and a client that is being
-answered, keep those that were replaced.
-Rule 2: which elements share a block has to follow from the log, as all else in the state. So it may
-depend on nothing but the blocks as they are saved. The block of a collection begins with its
-*boundary*: it says from which name on elements belong there.
+Rule 1: blocks are immutable. A save in flight, and a reply being sent, keep the blocks that were
+replaced.
+Rule 2: which elements share a block must be deterministic, like all replicated state. So it may
+depend on nothing but the blocks as they are saved. A collection's block begins with its *boundary*:
+the lowest name that belongs in it.
 
-Read on in ``kvstore/data/engine/block_map.py`` and ``kvstore/data/engine/block_list.py``, which say what stands in a
-block. The caller holds the store lock.
+``kvstore/data/engine/block_map.py`` and ``kvstore/data/engine/block_list.py`` define the contents
+of a block. The caller holds the store lock.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _T = TypeVar("_T")
 # The memory that a block takes beside its bytes. Calibrated against the resident memory.
 BLOCK_OVERHEAD_BYTES: Final = 220
 
-# What a pointer begins with. The elements of a collection that is kept whole begin with ELEMENT.
+# A pointer's first byte. An inline collection begins with ELEMENT_MARK instead.
 _COLLECTION: Final = b"\0"
 _STRING: Final = b"\1"
 ELEMENT: Final = b"\xff"
@@ -51,12 +51,12 @@ _LAST_ID: Final = b""  # the row that counts ids
 _VERSION: Final = 1  # of all rows: a block needs none
 NO_LIMIT: Final = inf  # however much is taken from it
 _GROUP: Final = 128  # blocks whose elements are counted together
-# From so many on, new lists are made sooner than they come into the old ones.
+# From this many new blocks on, rebuilding the lists is faster than inserting into them.
 _MANY_BLOCKS: Final = 30
-_ONE_BY_ONE_MAX: Final = 200  # blocks that leave a list faster than a new list is made
+_ONE_BY_ONE_MAX: Final = 200  # below this, deleting blocks one by one beats rebuilding the list
 
 
-# Of a block: its boundary, its key, and how many elements it has.
+# A block's boundary, key and element count.
 Place = tuple[bytes, bytes, int]
 
 
@@ -74,18 +74,18 @@ class Rows:
         self.memory_bytes += sum(map(len, self.blocks.values()))
 
     def all_keys(self) -> Sequence[bytes]:
-        """Their keys, to be kept when the value is gone."""
+        """The block keys, in a sequence that outlives the value."""
         return list(self.blocks)
 
     def copy(self) -> Rows:
-        """What is here now, to be read."""
+        """A read-only snapshot."""
         copy = Rows(self.id)
         copy.blocks = self.blocks.copy()
         return copy
 
 
 class Directory(Rows):
-    """Where the elements of one collection are. It is made from the blocks when a state is loaded."""
+    """The index of one collection's blocks. It is rebuilt from the blocks on load."""
 
     __slots__ = ("_groups", "by_age", "count", "counts", "firsts", "keys")
 
@@ -95,7 +95,7 @@ class Directory(Rows):
         places: Sequence[Place] = (),
         blocks: dict[bytes, bytes] | None = None,
     ) -> None:
-        """``places`` are in order."""
+        """``infos`` are in order."""
         super().__init__(number, blocks)
         self.firsts = [first for first, _, _ in places]
         self.keys = [key for _, key, _ in places]
@@ -115,11 +115,11 @@ class Directory(Rows):
         return copy
 
     def place(self, name: bytes) -> int:
-        """The block to which a name belongs. The first one has all that come before its boundary."""
+        """The index of the block for a name. The first block also takes names below its boundary."""
         return (bisect_right(self.firsts, name) or 1) - 1
 
     def learn(self, key: bytes, place: Place | None) -> None:
-        """A block is there now, or no longer, whatever was known of it."""
+        """Insert or update a block's entry; with None, remove it."""
         if place is not None:
             at = self.place(place[0])
             if self.keys[at : at + 1] == [key] and self.firsts[at] == place[0]:
@@ -134,7 +134,7 @@ class Directory(Rows):
             self.insert(at, place)
 
     def insert(self, at: int, place: Place) -> None:
-        """A new block stands there."""
+        """Insert a new block at index ``at``."""
         first, key, count = place
         self.firsts.insert(at, first)
         self.keys.insert(at, key)
@@ -144,7 +144,7 @@ class Directory(Rows):
         self._groups = None
 
     def insert_all(self, places: Sequence[tuple[int, Place]]) -> None:
-        """New blocks, in order, each with the place that it has before any of them is there."""
+        """Insert new blocks, in order. Each index refers to the directory before any insertion."""
         if len(places) < _MANY_BLOCKS:
             for at, place in reversed(places):
                 self.insert(at, place)
@@ -168,7 +168,7 @@ class Directory(Rows):
         self._groups = None
 
     def delete(self, start: int, stop: int) -> None:
-        """These blocks are gone."""
+        """Remove the blocks with indexes in [start, stop)."""
         if stop - start < _ONE_BY_ONE_MAX:
             for key in self.keys[start:stop]:
                 del self.by_age[bisect_left(self.by_age, key)]
@@ -180,7 +180,7 @@ class Directory(Rows):
         self._groups = None
 
     def recount(self, at: int, count: int) -> None:
-        """A block has so many elements now."""
+        """Set a block's element count."""
         more = count - self.counts[at]
         self.counts[at] = count
         self.count += more
@@ -225,31 +225,31 @@ def _locate(counts: list[int], index: int) -> tuple[int, int]:
 
 _ALL: Final = 2**62  # as many elements as there are
 PART_MAX: Final = 1000
-SORTED_MAX: Final = 10_000  # at once, while others may ask for the interpreter
+SORTED_MAX: Final = 10_000  # items sorted at once, so that other threads can get the GIL
 _HEAP_SHARE: Final = 50  # a heap finds fewer than one in so many items faster than a sort
-READ_ALONE: Final = 10  # elements that are read together in the time that one takes
+READ_ALONE: Final = 10  # elements that are read in bulk in the time of one lookup
 
 
 class LongReadError(Exception):
-    """A command would read so many elements that others had to wait. It can read a ``frozen`` copy."""
+    """A read exceeded its budget, and would stall others. It can be retried on a snapshot."""
 
 
 class Blocks:
     """The blocks of all values."""
 
     def __init__(self, number: int) -> None:
-        """``number`` is that of their table, behind those of the databases."""
+        """``number`` is their table number, after those of the databases."""
         self.hash = 0  # the sum of all blocks' hashes
         self.memory_bytes = 0
         self.changes: Changes[bytes] = Changes(Table.KEY, number)
         # How many elements a command may yet read. To read more raises LongReadError.
         self.read_max = NO_LIMIT
-        # How many elements a reply is made of at once. The others follow in ``Parts``.
+        # How many elements go into one chunk of a reply: see ``ChunkedList``.
         self.part_max = _ALL
-        # Collections that commands have worked on, by their values: see ``Keyspace.open``.
-        # Invariant: their directories are in ``_rows``. None: none is kept open.
+        # A cache of open collections, by value: see ``Keyspace.open``. Invariant: their directories
+        # are in ``_rows``. None disables the cache.
         self.opened: dict[str, Any] | None = None
-        # By id. 0 has the row that counts ids. Collections have a ``Directory``.
+        # By id. 0 has the row that counts ids. Collections have a ``BlockDirectory``.
         self._rows: dict[int, Rows] = {0: Rows(0)}
 
     def __iter__(self) -> Iterator[bytes]:
@@ -263,7 +263,7 @@ class Blocks:
         self.write(self._rows[id_of(key)], key, block)
 
     def read(self, directory: Directory, at: int) -> bytes:
-        """The block at this place."""
+        """The block at index ``at``."""
         return directory.blocks[directory.keys[at]]
 
     def write(self, rows: Rows, key: bytes, block: bytes) -> None:
@@ -282,15 +282,15 @@ class Blocks:
         self.hash += change
 
     def _new_id(self, count: int = 1) -> int:
-        """A number that nothing has ever had; the first one of so many."""
+        """Allocate ``count`` consecutive ids that were never used; returns the first."""
         last = int(self.get(_LAST_ID) or b"0")
         self.put(_LAST_ID, b"%d" % (last + count))
         return last + 1
 
-    # ---- Whatever a pointer is for ----
+    # ---- Values of any type ----
 
     def drop(self, part: bytes) -> None:
-        """A value with this part is gone. Does nothing if the part was no pointer."""
+        """Delete the blocks that a value's part points to. Does nothing for an inline part."""
         if not is_pointer(part):
             return
         rows = self._rows_of(part)
@@ -302,7 +302,7 @@ class Blocks:
         self.hash -= rows.hash
 
     def copy(self, part: bytes) -> bytes:
-        """The same part for another key."""
+        """Copy a value's part, with its blocks, for another key."""
         if part.startswith(_STRING):
             return self.new_string(b"".join(self.pieces(part)))
         if not part.startswith(_COLLECTION):
@@ -320,21 +320,21 @@ class Blocks:
         return _COLLECTION_POINTER.pack(_COLLECTION, number)
 
     def require_few(self, count: int) -> None:
-        """Raises LongReadError if others had to wait while so many elements are read.
+        """Charge ``count`` elements to the read budget. Raises LongReadError if it runs out.
 
-        A command may read several collections, or one again and again: all count. An element that is
-        looked up, or looked at by itself, counts as READ_ALONE.
+        All reads of one command add up. An element that is looked up or examined singly counts as
+        SINGLE_READ_COST.
         """
         self.read_max -= count
         if self.read_max < 0:
             raise LongReadError
 
     def is_long(self, count: int) -> bool:
-        """Whether ``require_few`` would raise. Only then may a command return a ``Later`` itself."""
+        """Whether ``charge_read`` would raise. Only then may a command return a ``LazyReply``."""
         return count > self.read_max
 
     def steps(self, count: int) -> Iterator[tuple[int, int]]:
-        """From where to where each part of a reply goes that has so many elements."""
+        """The (start, stop) of each chunk of a reply with ``count`` elements."""
         if count <= self.part_max:
             yield 0, count
             return
@@ -349,9 +349,10 @@ class Blocks:
         is_reversed: bool = False,
         limit: int | None = None,
     ) -> list[_T]:
-        """These items sorted, or the first ``limit`` of them. On a frozen copy others are served meanwhile.
+        """The items sorted, or the first ``limit`` of them.
 
-        Python serves no other thread while it sorts, so it sorts parts, and merges them step by step.
+        A sort holds the GIL. So on a snapshot this sorts chunks and merges them, which lets other
+        threads run.
         """
         items = [*items]
         if limit is not None and limit < len(items) // _HEAP_SHARE:
@@ -369,13 +370,13 @@ class Blocks:
         ]
 
     def reply(self, parts: Iterator[Reply]) -> Reply:
-        """The reply that has these parts. It is whole unless this is a frozen copy."""
+        """The reply made of these chunks. There is only one, unless this is a snapshot."""
         return next(parts) if self.part_max == _ALL else Parts(parts)
 
     def frozen(self, parts: Iterable[bytes]) -> Blocks:
-        """The blocks behind these parts, as they are now.
+        """A snapshot of the blocks that these parts point to.
 
-        Blocks never change, so it is enough to copy where they are.
+        Blocks are immutable, so a shallow copy is enough.
         """
         copy = Blocks(self.changes.database)
         copy.part_max = PART_MAX
@@ -385,7 +386,7 @@ class Blocks:
         return copy
 
     def frozen_whole(self) -> Blocks:
-        """Like ``frozen``, with the blocks of all values."""
+        """Like ``snapshot``, with the blocks of all values."""
         copy = self.frozen(())
         copy._rows = {number: rows.copy() for number, rows in self._rows.items()}
         return copy
@@ -400,7 +401,7 @@ class Blocks:
     # ---- Strings ----
 
     def new_string(self, data: bytes) -> bytes:
-        """The pointer to a string that is now in blocks."""
+        """Store a string in blocks; returns its pointer."""
         number = self._new_id()
         pointer = _STRING_POINTER.pack(_STRING, number, len(data))
         self._rows[number] = rows = Rows(number)
@@ -409,7 +410,7 @@ class Blocks:
         return pointer
 
     def pieces(self, pointer: bytes) -> Iterator[bytes]:
-        """All pieces of a string, one after the other."""
+        """The chunks of a long string, in order."""
         return map(self._rows_of(pointer).blocks.__getitem__, self.piece_keys(pointer))
 
     def piece_keys(self, pointer: bytes) -> Iterator[bytes]:
@@ -429,7 +430,7 @@ class Blocks:
         return directory
 
     def add(self, directory: Directory, added: Sequence[tuple[int, bytes, int]]) -> None:
-        """New blocks, in order: at, block and count of each. See ``Directory.insert_all``."""
+        """Add new blocks, each as (index, block, count). See ``BlockDirectory.insert_all``."""
         if not added:
             return
         places = []
@@ -440,7 +441,7 @@ class Blocks:
         directory.insert_all(places)
 
     def remove(self, directory: Directory, start: int, stop: int) -> None:
-        """Delete the blocks from one place to before another."""
+        """Delete the blocks with indexes in [start, stop)."""
         keys = directory.keys[start:stop]
         for key in keys:
             self.changes.touch(key)
@@ -453,10 +454,10 @@ class Blocks:
         self.hash -= change
         directory.delete(start, stop)
 
-    # ---- To the disk and back ----
+    # ---- Persistence ----
 
     def begin_flush(self) -> TableFlush[bytes]:
-        """See ``kvstore/data/engine/dirty_rows.py``."""
+        """Start a flush of the dirty blocks: see ``kvstore/data/engine/dirty_rows.py``."""
         lost: dict[int, Mapping[bytes, bytes]] = {}
         return self.changes.begin_flush(partial(self._row, lost), lost)
 
@@ -484,7 +485,7 @@ class Blocks:
         self.memory_bytes = sum(rows.memory_bytes for rows in self._rows.values())
 
     def recompute_hash(self) -> int:
-        """``hash`` from scratch, for audits."""
+        """Compute ``hash`` from scratch, for hash checks."""
         return sum(
             sum(map(_hash, rows.blocks, rows.blocks.values())) for rows in self._rows.values()
         )
@@ -505,7 +506,7 @@ def with_length(pointer: bytes, length: int) -> bytes:
 
 
 def piece_key(pointer: bytes, number: int) -> bytes:
-    """The key of a string's piece. Pieces are numbered from 0."""
+    """The key of a string's chunk. Chunks are numbered from 0."""
     return _PIECE_KEY.pack(_STRING_POINTER.unpack(pointer)[1], number)
 
 
@@ -513,7 +514,7 @@ def piece_key(pointer: bytes, number: int) -> bytes:
 
 
 def boundary(block: bytes) -> bytes:
-    """What stands before the first element. Raises ValueError if there is none."""
+    """The bytes before a block's first element. Raises ValueError if it has no element."""
     return block[: block.index(ELEMENT)]
 
 
@@ -528,7 +529,7 @@ def is_collection(part: bytes) -> bool:
 
 
 def keys_behind(pointer: bytes) -> tuple[bytes, bytes]:
-    """From where to before where the keys are of all blocks that a pointer leads to."""
+    """The half-open range of the keys of all blocks that a pointer refers to."""
     number = id_of(pointer[1:])
     return number.to_bytes(_ID_BYTES), (number + 1).to_bytes(_ID_BYTES)
 

@@ -1,8 +1,8 @@
-"""What maps and lists have in common: elements, whole or in blocks, and how they are written.
+"""The base of ``BlockMap`` and ``BlockList``: element encoding, block splits and merges.
 
-In names and values, bytes from FD on are written as two. So the marks between them, FE and FF, stand
-nowhere else: ``bytes.find`` finds an element, and ``bytes.split`` takes a block apart, at the speed of C.
-Encoded names are in the order of the names.
+In names and values, the bytes FD to FF are escaped as two bytes. So the marks FE and FF occur
+nowhere else: ``bytes.find`` finds an element, and ``bytes.split`` parses a block, at the speed of
+C. Escaping preserves the order of names.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ ESCAPE: Final = 0xFD
 
 
 def escape(text: bytes) -> bytes:
-    """A name or value as it stands in a block."""
+    """Escape a name or value for storage in a block."""
     if text.isascii():
         return text
     if ESCAPE in text:
@@ -40,8 +40,8 @@ def escape(text: bytes) -> bytes:
     return text.replace(b"\xfe", b"\xfd\x01").replace(b"\xff", b"\xfd\x02")
 
 
-# Stands between texts while they are encoded together. None of its ends is like its beginning, so it is
-# found in no other place, unless a text has it.
+# Separates strings while they are escaped together. No suffix of it is also a prefix, so it matches
+# nowhere else, unless a string contains it.
 _GAP: Final = b"\x1e\x1d\x1c\x1b"
 
 
@@ -74,7 +74,7 @@ def unescape(text: bytes) -> bytes:
 
 
 class Collection:
-    """The elements of a collection, while a command works on them."""
+    """A collection, inline or in blocks, while a command works on it."""
 
     _fill_factor = FILL_FACTOR
 
@@ -83,7 +83,7 @@ class Collection:
         # What the value has to hold now. Empty if there are no elements.
         self.part = part
         self._blocks = blocks
-        # None: the collection is kept whole, and ``part`` is its only block.
+        # None: the collection is inline, and ``part`` is its only block.
         self._directory: Directory | None = None
         if part and part[0] != _ELEMENT:
             self._directory = blocks.directory(part)
@@ -95,7 +95,7 @@ class Collection:
 
     @property
     def is_whole(self) -> bool:
-        """Whether it is not in blocks."""
+        """Whether the elements are in the value itself, rather than in blocks."""
         return self._directory is None
 
     def clear(self) -> None:
@@ -104,7 +104,7 @@ class Collection:
         self.part, self._directory = b"", None
 
     def delete(self, start: int, stop: int) -> None:
-        """Remove the elements from one index to before another."""
+        """Remove the elements with indexes in [start, stop)."""
         start, stop = max(start, 0), min(stop, len(self))
         while start < stop:
             at, index = self._find(start)
@@ -120,7 +120,7 @@ class Collection:
             stop -= count - len(elements)
 
     def _delete_blocks(self, start: int, count: int) -> int:
-        """Remove whole blocks with so many elements at most; returns how many those had."""
+        """Remove whole blocks with at most ``count`` elements; returns how many they had."""
         directory = self._directory
         assert directory is not None
         stop, removed = start, 0
@@ -144,7 +144,7 @@ class Collection:
         return self._blocks.read(self._directory, at)
 
     def _read(self, start: int, stop: int, elements_of: Callable[[bytes], list[_T]]) -> list[_T]:
-        """The elements from one index to before another, as ``elements_of`` takes them from a block."""
+        """The elements with indexes in [start, stop), decoded by ``elements_of``."""
         start, stop = max(start, 0), min(stop, len(self))
         if start >= stop:
             return []
@@ -158,7 +158,7 @@ class Collection:
         return found[index:count]
 
     def _write(self, at: int, block: bytes, more: int) -> None:
-        """Replace a block by one that has so many elements more, or less."""
+        """Replace a block, whose element count changes by ``count_delta``. May split or merge."""
         directory = self._directory
         if directory is None:
             self.part = block
@@ -180,10 +180,10 @@ class Collection:
             self._merge(at)
 
     def _write_all(self, written: Mapping[int, tuple[bytes, int]]) -> None:
-        """``_write`` for many blocks: by their places, in order, what they have now, and how many.
+        """Like ``_write`` for many blocks: (bytes, count) by block index, in order.
 
-        Either all get more elements, or all get fewer. Those that get fewer are not divided, however long
-        they are: the others have to stay where they are.
+        Either all blocks grow or all shrink. Shrinking blocks are never split, however long they
+        are, because the indexes of the others must not move.
         """
         directory = self._directory
         if directory is None:
@@ -222,19 +222,19 @@ class Collection:
             self.clear()
 
     def _divided(self, at: int, block: bytes) -> tuple[list[bytes], list[int]]:
-        """The blocks that take the place of one that is too long, and their counts."""
+        """The blocks that replace an oversized one, and their counts."""
         raise NotImplementedError
 
     def _sorted(self, block: bytes) -> list[bytes]:
-        """The elements of a block in their order, as they stand there."""
+        """The encoded elements of a block, in order."""
         return block.split(ELEMENT)[1:]
 
     def _boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
-        """For a new block there, between these two elements; None: there is none before."""
+        """The boundary for a new block at ``at``, between two elements. ``before`` may be None."""
         raise NotImplementedError
 
     def _fill(self, elements: Sequence[bytes]) -> None:
-        """Replace all elements by these, which are too many to be kept whole."""
+        """Replace all elements with ``elements``, which are too many to be inline."""
         self._blocks.drop(self.part)
         self.part, self._directory = self._blocks.new_collection()
         groups = [*grouped(elements, BLOCK_BYTES_MAX * self._fill_factor)]
@@ -242,7 +242,7 @@ class Collection:
         self._blocks.add(self._directory, [*added])
 
     def _boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
-        """For the first blocks of a collection, which get these elements."""
+        """The boundaries for a new collection's blocks, which get these groups of elements."""
         raise NotImplementedError
 
     def _divide(self, at: int, elements: Sequence[bytes]) -> None:
@@ -294,14 +294,14 @@ def block_of(first: bytes, elements: Sequence[bytes]) -> bytes:
 
 
 def _is_worth(boundary: bytes, block_bytes: int) -> bool:
-    """Whether a block of this size had better be two, with this boundary between them."""
+    """Whether a block of this size should be split, given the cost of this boundary."""
     return len(boundary) * BYTES_SERVED <= block_bytes or block_bytes > LONG_BLOCK_BYTES_MAX
 
 
 def blocks_of(
     firsts: Iterable[bytes], groups: Iterable[Sequence[bytes]]
 ) -> tuple[list[bytes], list[int]]:
-    """The blocks that get these elements, and how many those are. Some groups may share one."""
+    """Encode groups of elements as blocks, and count them. Some groups may share a block."""
     blocks: list[bytes] = []
     counts: list[int] = []
     for first, group in zip(firsts, groups, strict=True):
@@ -319,7 +319,7 @@ def blocks_of(
 
 
 def grouped(elements: Sequence[bytes], bytes_max: float) -> Iterator[Sequence[bytes]]:
-    """The elements as they fill one block after the other, each up to this size."""
+    """Split the elements into consecutive groups of up to ``bytes_max`` bytes."""
     ends = [*map(add, accumulate(map(len, elements)), numbers_from(1))]  # with a mark for each
     start = size_bytes = 0
     while start < len(elements):

@@ -1,30 +1,31 @@
-"""How a command on keys is declared: once, above the function that does it.
+"""Decorators that declare a command on keys, above the function that implements it.
 
     @commands.write("HINCRBY key field increment", "2.0.0 fast: RW access update", parse_hincrby)
     def hincrby(keys: Keyspace, key: bytes, field: bytes, amount: int) -> Reply:
         '''Adds to an integer in a field. Returns the result.'''
 
-All that is said of a command follows from this: HELP, COMMAND, completion, rights, the docs' tables.
+Everything else is derived from this: HELP, COMMAND, completion, ACL permissions, the docs' tables.
 
-**The usage** says how many words a request has, where its keys are (``key``, ``new-key``, ``source``,
-``destination``, ``numkeys``), and whether it can wait (``timeout``).
+**The usage** gives the arity, the key positions (``key``, ``new-key``, ``source``, ``destination``,
+``numkeys``), and whether the command can block (``timeout``).
 
-**The notes** begin with the version that has brought the command. Its flags follow, and after a colon what
-it does with its keys: see ``Command`` for both.
+**The notes** begin with the version that added the command. Its flags follow, and after a colon its
+key flags: see ``CommandSpec`` for both.
 
-**The parser** sees nothing but the words. It runs before a write reaches the log, and again on every node
-that applies the entry. It has to find every mistake that needs no state: what it refuses there is taken
-for a command of a newer program. If the usage has ``EXAT`` or requires a ``unix-`` time, the ``expiry`` of
-its result tells whether a request names Unix time.
+**The parser** sees nothing but the arguments. It runs before a write reaches the log, and again on
+every node that applies the entry. It must find every mistake that needs no state: what it rejects
+at apply time is taken for a command of a newer version. If the usage has ``EXAT`` or requires a
+``unix-`` time, the ``expiry`` of its result tells whether a request has an absolute expiry.
 
-**A limit**, or what takes long, belongs into ``check=``, which is not asked again unless the function fails.
-A limit raises TooLargeError: then it may change without stopping a node at an old entry.
+**A limit**, or a slow check, belongs in ``check=``, which is not run again unless the function
+fails. A limit raises TooLargeError, so that it can change without halting a node at an old entry.
 
-**The function** gets the keyspace at the moment of the command. Then come words, by their names in the
-usage. An ``Argv`` with another name stands for all further words, ``argv`` for the whole request. Last
-comes what the parser has returned. A KVError that it raises is an answer, the same on every node.
+**The function** gets the keyspace, then arguments by their names in the usage. An ``Argv`` with
+another name gets all remaining arguments, ``argv`` the whole request. Last comes the parser's
+result. A KVError that it raises is a reply, the same on every node.
 
-**The docstring** begins with what HELP says. If several commands share a function, that is about the first,
+**The docstring** begins with what HELP says. If several commands share a function, that is about
+the first,
 and each other one has a line such as ``HMSET: The same as HSET``.
 """
 
@@ -59,7 +60,7 @@ class _Parsed(Protocol[_T]):
 
 
 class _Declare(Protocol):
-    """``Commands.read`` and ``Commands.write``. ``more`` is for ``Command``."""
+    """The signature of ``CommandGroup.read`` and ``write``. ``spec_args`` go to ``CommandSpec``."""
 
     @overload
     def __call__(
@@ -73,11 +74,11 @@ class Commands:
     """The commands that a module declares. ``kvstore/commands/registry.py`` names each such module."""
 
     def __init__(self, group: str, level: int = 1) -> None:
-        """``level`` is that of the writes which name no other."""
+        """``level`` is the default cluster level of the writes."""
         self.declared: list[tuple[Command, Function]] = []  # in the order of the file
         self.read = cast("_Declare", partial(self._declare, "read", group=group))
         self.write = cast("_Declare", partial(self._declare, "write", group=group, level=level))
-        # The function that was declared last, and the place of its first command.
+        # The function that was declared last, and the index of its first command.
         self._last: tuple[object, int] = None, 0
 
     def _declare(
@@ -116,7 +117,7 @@ _VERSION: Final = re.compile(r"(kv-)?[0-9.]+")
 
 
 def _mistake(row: Command) -> str:
-    """What is wrong with a declaration; "" if nothing. Such a slip must not leave a key without rights."""
+    """What is wrong with a declaration, or "". A typo must not leave a key without ACL checks."""
     if not (row.name.isupper() and _VERSION.fullmatch(row.since)):
         return (
             "needs a name in capitals, and notes that begin with a version such as 7.0.0 or kv-0.6"
@@ -126,7 +127,9 @@ def _mistake(row: Command) -> str:
     if not row.summary:
         return "needs a docstring, for HELP"
     if unknown := [flag for flag in row.flags if f"``{flag}``" not in flags]:
-        return f"has the flag '{unknown[0]}': see kvstore/protocol/command_spec.py for those that there are"
+        return (
+            f"has the flag '{unknown[0]}': see kvstore/protocol/command_spec.py for the valid flags"
+        )
     if wrong := [each for each in row.uses if not _USES.fullmatch(each)]:
         return f"says '{wrong[0]}' of a key, which has to match {_USES.pattern}"
     has_several = row.more_keys or row.last_key != row.first_key
@@ -142,16 +145,16 @@ def _summary(usage: str, docstring: str) -> str:
     return " ".join(text.split()).removeprefix(label)
 
 
-# ---- What a usage says -------------------------------------------------------------------------
+# ---- Parsing the usage -------------------------------------------------------------------------
 
 _KEYS: Final = frozenset(("key", "new-key", "source", "destination"))
 _OPTIONAL: Final = re.compile(r"\[[^\[\]]*\]")
-# Of the words that can take each other's place, the first ones.
+# Matches ``<a|b>``, and captures the first alternative.
 _CHOICE: Final = re.compile(r"<([^|<>]*)[^<>]*>")
 
 
 def _read_usage(usage: str, parse: Parser | None) -> dict[str, object]:
-    """The arguments of ``Command`` that follow from it."""
+    """The arguments of ``CommandSpec`` that follow from a usage."""
     least = usage
     while "[" in least:
         least = _OPTIONAL.sub("", least)
@@ -176,19 +179,19 @@ def _is_absolute(parsed: Any) -> bool:
 
 
 def _key_positions(usage: str) -> KeyPositions:
-    """Those of the keys that are the first or second word, and of those that follow them directly."""
+    """The positions of the keys that start at the first or second argument."""
     words = [*re.sub(r"\[(?=key|source)|\]", "", usage).split(), ""]
     first = next((at for at, word in enumerate(words[:3]) if word in _KEYS), 0)
     if not first or words[first - 1] == "numkeys":
         return NONE
-    if re.search(r"\[key \w+ \.\.\.\]", usage):  # each has a word behind it
+    if re.search(r"\[key \w+ \.\.\.\]", usage):  # key-value pairs
         return first, -1, 2
     end = next(at for at in range(first, len(words)) if words[at] not in _KEYS)
     return first, end + 1 - len(words) if words[end] == "..." else end - 1, 1
 
 
 def _counted_keys(at: int, step: int, argv: Argv) -> Argv:
-    """The keys behind the word that is their number; none if it is no number."""
+    """The keys that follow numkeys at index ``at``; none if it is not a number."""
     count = max(canonical_int(argv[at]) or 0, 0)
     return argv[at + 1 : at + 1 + count * step : step]
 
@@ -208,7 +211,7 @@ def _bound(row: Command, function: Callable[..., Reply], parse: Parser | None) -
 
 
 def _places(row: Command, names: Sequence[str], types: Mapping[str, object]) -> list[int | slice]:
-    """Where in a request the parameters with these names are."""
+    """The index or slice of argv for each named parameter."""
     words = row.usage.partition(" [")[0].replace("-", "_").split()
     places: list[int | slice] = []
     at = 0
@@ -229,7 +232,8 @@ def _places(row: Command, names: Sequence[str], types: Mapping[str, object]) -> 
     return places
 
 
-# By the number of places. The last one is for any number, but a call with ``*`` takes three times as long.
+# By the number of parameters. The last one takes any number, but a call with ``*`` is three times
+# as slow.
 _WITH_WORDS: Final[Sequence[Callable[..., Function]]] = (
     lambda do: lambda keys, argv: do(keys),
     lambda do, a: lambda keys, argv: do(keys, argv[a]),

@@ -1,6 +1,6 @@
 """The numbered databases of a store, of which clients SELECT one.
 
-Each is made when it is first named. So those that nobody uses cost nothing, however many there may be.
+Each is created on first use, so unused databases cost nothing.
 """
 
 from __future__ import annotations
@@ -13,33 +13,33 @@ from kvstore.protocol.arguments import DATABASES, NoDatabaseError
 
 K = TypeVar("K", covariant=True)
 
-# The numbers that rows on the disk have in the place of a database's. They came before there could be
-# more than DATABASES.
-SYSTEM_ROWS: Final = DATABASES  # what the cluster knows beside its data
+# On-disk table numbers that are not databases. They were assigned before there could be more than
+# DATABASES databases.
+SYSTEM_ROWS: Final = DATABASES  # system keys
 BLOCK_ROWS: Final = DATABASES + 1  # the blocks of all values
 
 
 def rows_number(database: int) -> int:
-    """The number that the rows of a database have on the disk."""
+    """The on-disk table number of a database."""
     return database if database < DATABASES else database + 2
 
 
 def database_of(number: int) -> int | None:
-    """The opposite; None: these rows belong to no database."""
+    """The database of an on-disk table number; None for the system and block tables."""
     if number in (SYSTEM_ROWS, BLOCK_ROWS):
         return None
     return number if number < DATABASES else number - 2
 
 
 class Databases(Generic[K]):
-    """Those that were made can be gone through, in order, by any thread.
+    """The databases of a store, created lazily.
 
-    Whoever names one holds the store lock.
+    Any thread may iterate over the existing ones, in order. Indexing requires the store lock.
     """
 
     def __init__(self, make: Callable[[int], K]) -> None:
-        """``make`` is a method of their owner, who lives on as long as somebody names new ones."""
-        self.count = DATABASES  # that the members have agreed on
+        """``make`` is a method of the owner, which must outlive every lookup of a new database."""
+        self.count = DATABASES  # as the members have agreed
         self._make = WeakMethod(make)  # else the owner's memory would never be free: see ``clear``
         self._made: dict[int, K] = {}
         self._in_order: tuple[K, ...] = ()  # never changed, only replaced: others may go through it
@@ -59,11 +59,11 @@ class Databases(Generic[K]):
         return new
 
     def clear(self) -> None:
-        """Let go of them: they refer to each other."""
+        """Drop all databases, to break their reference cycles."""
         self._made, self._in_order = {}, ()
 
     def check(self, number: int) -> int:
-        """The same number. Raises NoDatabaseError if there is no such database."""
+        """Return ``number``. Raises NoDatabaseError if it is out of range."""
         if number >= self.count:
             raise NoDatabaseError
         return number

@@ -1,10 +1,11 @@
-"""Which rows of the state have changed.
+"""Tracks dirty rows: the rows of the state that changed since the last flush.
 
-The keyspace and the client sessions each own a ``Changes``, and report every row to it just before
-they change it. Anything else that has to hear of changes belongs here too: there is one list.
+The keyspace and the client sessions each own a ``DirtyTracker``, and report every row to it just
+before they change it. Everything else that must be notified of changes hooks in here too, so that
+there is one list.
 
-Rule: a flush hands out the state as it was when the flush began, whatever is applied while it runs.
-A row that changes before it was handed out is kept aside as it was.
+Rule: a flush sees the state as it was when the flush began, whatever is applied meanwhile. A row
+that changes before it is flushed is copied first (copy-on-write).
 
 The caller holds the store lock for all of this.
 """
@@ -19,7 +20,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from kvstore.data.engine.value_types import Value
 
-KeyRow = tuple[bytes, int, int, Value]  # key, version, deadline (0: none), value
+KeyRow = tuple[bytes, int, int, Value]  # key, version, expiry (0: none), value
 SessionRow = tuple[int, bytes]  # session id, everything else about the session
 
 
@@ -31,13 +32,13 @@ class Table(StrEnum):
 
 
 class Slice(NamedTuple):
-    """Some changes: rows that are new or replace older ones, and keys whose rows are gone."""
+    """A batch of a flush: rows to insert or replace, and keys to delete."""
 
     table: Table
     rows: Sequence[KeyRow | SessionRow]
     gone: Sequence[bytes | int]
     clear: bool = False  # delete all rows of the table first
-    database: int = 0  # the number of the keys' rows
+    database: int = 0  # the on-disk table number
 
 
 _K = TypeVar("_K", bound=bytes | int)
@@ -48,38 +49,37 @@ COPIED_CHANGES_MAX: Final = 5000
 
 
 class Copied:
-    """The rows of which somebody has a copy, by their keys, and which of them have changed since."""
+    """The rows that the script worker has copies of, and which of them have changed since."""
 
     def __init__(self) -> None:
         self.sizes: dict[bytes, int] = {}  # of the copies
         self.changed: dict[bytes, None] = {}
-        self.is_void = False  # so much has changed that no copy is good any more
+        self.is_void = False  # so much has changed that all copies are dropped
 
     def touch(self, key: bytes) -> None:
         if key in self.sizes:
             self.note(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        """The same for the blocks of one value."""
+        """``touch`` the blocks of one value."""
         for key in keys:
             self.touch(key)
             if self.is_void:
                 return
 
     def note(self, key: bytes) -> None:
-        """The row of this key has changed."""
         self.changed[key] = None
         if len(self.changed) > COPIED_CHANGES_MAX:
             self.end()
 
     def end(self) -> None:
-        """Follow no row any more."""
+        """Invalidate all copies, and stop tracking."""
         self.is_void = True
         self.sizes, self.changed = {}, {}
 
 
 class Touched:
-    """What a command of the log has changed, for those who follow the state."""
+    """The keys that one applied command has modified, for apply observers."""
 
     def __init__(self) -> None:
         self.keys: dict[tuple[int, bytes], None] = {}  # by database and name, in order
@@ -122,7 +122,7 @@ class Changes(Generic[_K]):
         # database. Both belong to ``kvstore/feeds/blocking/blocked_clients.py``.
         self.awaited: Mapping[_K, object] = {}
         self.woken: dict[tuple[int, _K], None] = {}
-        self.touched: Touched | None = None  # None: nobody follows the state
+        self.touched: Touched | None = None  # None: there are no apply observers
 
     def touch(self, key: _K) -> None:
         """The row of ``key`` is about to change."""
@@ -151,24 +151,23 @@ class Changes(Generic[_K]):
             self.touched.expired_fields.setdefault((self.database, key), []).extend(names)
 
     def touch_blocks(self, key: _K) -> None:
-        """What ``key`` holds is about to change, but for its row: the change is in the blocks."""
+        """A key's blocks are about to change, but not its row."""
         if self.touched is not None:
             assert isinstance(key, bytes)
             self.touched.keys[self.database, key] = None
         self.wake(key)
 
     def note_trimmed(self, ids: Sequence[int]) -> None:
-        """Tell followers which entries of a stream were trimmed, where its length does not show it."""
+        """Record for observers which stream entries were trimmed, where the length does not show it."""
         if self.touched is not None:
             self.touched.trimmed_ids = ids
 
     def wake(self, key: _K) -> None:
-        """What ``key`` holds is about to change, if clients wait for that."""
+        """Mark ``key`` as ready if clients are blocked on it."""
         if key in self.awaited:
             self.woken[self.database, key] = None
 
     def touch_all(self, keys: Collection[_K]) -> None:
-        """``touch`` each of these."""
         if self._flush is not None or self.copied is not None:
             for key in keys:
                 self.touch(key)
@@ -176,11 +175,11 @@ class Changes(Generic[_K]):
             self._keys.update(dict.fromkeys(keys))
 
     def touch_new(self, keys: Iterable[_K]) -> None:
-        """Rows with these keys are about to come. There were none with their number."""
+        """Mark the rows of a new value as dirty. No row had their id before."""
         self._keys.update(dict.fromkeys(keys))
 
     def drop(self, keys: Sequence[_K], number: int, rows: Mapping[_K, bytes]) -> None:
-        """These rows are gone for ever: all with this ``number`` in their keys.
+        """Record the permanent deletion of all rows of the value with id ``number``.
 
         Takes the same time for any number of them. Neither ``keys`` nor ``rows`` may change later.
         """
@@ -191,16 +190,16 @@ class Changes(Generic[_K]):
         self._dropped.append(keys)
 
     def clear(self, old: Collection[_K]) -> None:
-        """All rows were deleted; they had these keys. A flush that is under way still has them."""
+        """Record that all rows, with the keys ``old``, were deleted. A running flush still has them."""
         self.replace(old, ())
 
     def replace(self, old: Collection[_K], keys: Iterable[_K]) -> None:
-        """All rows were deleted, and rows with these keys took their place."""
+        """Record that all rows were replaced by rows with ``keys``."""
         if self.touched is not None:
             self.touched.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
         self._keys, self._dropped = dict.fromkeys(keys), []
         self._cleared = True
-        # A copy: another thread lets clients leave meanwhile.
+        # Iterate over a copy: another thread may unblock clients meanwhile.
         self.woken.update(((self.database, key), None) for key in [*self.awaited])
         if self.copied is not None:
             self.copied.end()
@@ -210,7 +209,7 @@ class Changes(Generic[_K]):
         row: Callable[[_K], KeyRow | SessionRow | None],
         lost: dict[int, Mapping[_K, bytes]] | None = None,
     ) -> TableFlush[_K]:
-        """Everything that changed until now. ``row`` gives the row that a key has at present.
+        """Start a flush of all dirty rows. ``row`` returns the current row of a key.
 
         It finds in ``lost``, by their number, the rows that are dropped while the flush runs.
         """
@@ -235,7 +234,7 @@ class Changes(Generic[_K]):
 
 
 class TableFlush(Generic[_K]):
-    """The changes of one table on their way to the disk."""
+    """A flush in progress: the dirty rows of one table, as of its start."""
 
     def __init__(
         self,
@@ -256,23 +255,23 @@ class TableFlush(Generic[_K]):
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left = chain(keys, also_gone)
         # Rows of ``keys`` that changed since the flush began, as they were before. A key that was
-        # handed out already gets one too, which nobody reads: finding that out would cost more.
+        # already flushed gets one too, which nobody reads: checking for that would cost more.
         self._kept: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
         self._is_taken = False  # all rows were handed out; to save them may take much longer
 
     def keep(self, key: _K) -> None:
-        """The row of ``key`` is about to change."""
+        """Copy the row of ``key``, which is about to change, if the flush still needs it."""
         if not self._is_taken and key in self.keys and key not in self._kept:
             self._kept[key] = self._row(key)
 
     def keep_dropped(self, number: int, rows: Mapping[_K, bytes]) -> None:
-        """See ``Changes.drop``."""
+        """Keep the rows of a dropped value for the flush: see ``DirtyTracker.drop``."""
         if not self._is_taken:
             self._lost[number] = rows
 
     def slices(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[Slice]:
-        """All changes. Each slice is taken under ``lock``."""
+        """Yield all changes in batches. Each batch is read under ``lock``."""
         if self.clear:
             yield Slice(self._table, (), (), clear=True, database=self._database)
         while True:

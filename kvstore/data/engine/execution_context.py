@@ -1,7 +1,7 @@
-"""When a command is done, what is told of it, and which deadlines have passed by then.
+"""``ExecutionContext``: the time, revision, counters and events of the running command.
 
-All databases of a store live at the same ``Moment``. What expires, and why a reader's clock proves nothing:
-see the rules in ``kvstore/data/engine/keyspace.py``.
+All databases of a store share one context. For what expires, and why a reader's clock proves
+nothing, see the rules in ``kvstore/data/engine/keyspace.py``.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from typing import Literal, NamedTuple, NewType
 from kvstore.data.engine.key_access import KeyUses
 from kvstore.version import IDLE_TIMES_LEVEL, UNIX_DEADLINES_LEVEL
 
-# When a key expires: in cluster time, or, if less than 0, minus the moment in Unix time.
+# When a key expires: in cluster time, or, if negative, minus the Unix time.
 Deadline = NewType("Deadline", int)
 
 
 class ExpiredKeysError(Exception):
-    """A read met a key that has expired since the latest stamp in the log: see rule 2."""
+    """A read met a key that expired after the log's latest timestamp: see the keyspace's rule 2."""
 
 
 class Event(NamedTuple):
-    """What happened to a key, in Redis' words: ``set``, ``incrby``, ``expired``, ..."""
+    """A keyspace notification, with Redis' event name: ``set``, ``incrby``, ``expired``, ..."""
 
     name: str
     database: int
@@ -28,7 +28,7 @@ class Event(NamedTuple):
 
 
 class Moment:
-    """When a command is done, and how. The store sets it before each command."""
+    """The time, revision and settings of the running command. The store sets them before each."""
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -39,22 +39,22 @@ class Moment:
         # it.
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
         self.clock_offset_ms = 0  # how far Unix time is ahead of cluster time
-        self.level = 1  # that the members have agreed on
-        self.keeps_unix_time = False  # whether the members know deadlines in Unix time
-        self.keeps_idle_times = False  # whether they know idle times in cluster time
-        # ---- Followed by the keyspaces ----
+        self.level = 1  # the cluster level
+        self.keeps_unix_time = False  # whether all members can keep expiries in Unix time
+        self.keeps_idle_times = False  # whether they keep idle times in cluster time
+        # ---- Maintained by the keyspaces ----
         self.revision = 0  # of the last write that changed something
         # The last revision in which SPOP removed members, and how many SPOPs did so in it.
         self.draws = 0, 0
         # ---- For INFO: counted since this node has had this state ----
         self.lost_counts = {"expired": 0, "evicted": 0}  # keys that no client has deleted
-        self.hits = 0  # keys that were found by those who wanted to read them
+        self.hits = 0  # keyspace_hits
         self.misses = 0
-        self.events: list[Event] | None = None  # None: nobody wants to know
-        self.uses = KeyUses()  # which is no part of the state: each node has its own
+        self.events: list[Event] | None = None  # None: keyspace notifications are off
+        self.uses = KeyUses()  # not replicated: each node has its own
 
     def agree(self, level: int, clock_offset_ms: int) -> None:
-        """This is what the members have agreed on."""
+        """Set the cluster level and the clock offset that the members have agreed on."""
         self.level, self.clock_offset_ms = level, clock_offset_ms
         self.keeps_unix_time = level >= UNIX_DEADLINES_LEVEL
         self.keeps_idle_times = level >= IDLE_TIMES_LEVEL
@@ -65,14 +65,14 @@ class Moment:
         return self.now_ms + self.clock_offset_ms
 
     def deadline_ms(self, deadline: Deadline) -> int:
-        """A deadline in cluster time, as the members' clocks are now."""
+        """Convert an expiry to cluster time, with the current clock offset."""
         return deadline if deadline >= 0 else -deadline - self.clock_offset_ms
 
     def has_passed(self, deadline: Deadline) -> bool:
         return deadline <= self.now_ms and self.deadline_ms(deadline) <= self.now_ms
 
     def is_over(self, deadline: Deadline) -> bool:
-        """The same for what a command meets. Raises ExpiredKeysError if the log does not say so yet."""
+        """Like ``has_passed``, but raises ExpiredKeysError if a read is ahead of the log's time."""
         if not self.has_passed(deadline):
             return False
         if self.if_expired == "report" and self.deadline_ms(deadline) > self.stamp_ms:

@@ -9,20 +9,20 @@ from kvstore.protocol.arguments import Expiry
 
 @dataclass(frozen=True, slots=True)
 class ExpireOptions:
-    """When EXPIRE or one of its kin lets a key expire, and on which conditions.
+    """The expiry and the conditions of EXPIRE and its variants.
 
-    A key without a deadline counts as one that expires later than any other: GT leaves it alone, LT
+    A key without an expiry counts as one that expires later than any other: GT leaves it alone, LT
     changes it.
     """
 
     expiry: Expiry
-    if_none: bool = False  # NX: only if the key has no deadline
+    if_none: bool = False  # NX: only if the key has no expiry
     if_some: bool = False  # XX: only if it has one
-    if_later: bool = False  # GT: only if the new deadline is later
+    if_later: bool = False  # GT: only if the new expiry is later
     if_earlier: bool = False  # LT: only if it is earlier
 
     def allow(self, present_ms: int | None, deadline_ms: int) -> bool:
-        """Whether ``deadline_ms`` may replace the present deadline; None: the key has none."""
+        """Whether ``new_ms`` may replace the expiry ``present_ms``; None: the key has none."""
         if present_ms is None:
             return not (self.if_some or self.if_later)
         return not (

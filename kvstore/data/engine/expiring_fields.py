@@ -1,17 +1,18 @@
-"""Hashes of which some fields expire.
+"""Hashes with expiring fields.
 
-Most hashes have none: they are a ``BlockMap`` of their values, and nothing more. With its first deadline
-a hash gets another type, EXPIRING_HASH, and three more parts:
+Most hashes have none: they are a ``BlockMap`` of their values, and nothing more. With its first
+field expiry a hash gets the type EXPIRING_HASH, and three more parts:
 
     values      field -> value
-    deadlines   field -> deadline
-    order       deadline and field, the earliest first -> nothing
-    next        the earliest deadline in cluster time and the earliest in Unix time, as text
+    expiries    field -> expiry
+    order       expiry and field, the earliest first -> nothing
+    next        the earliest expiry in cluster time and the earliest in Unix time, as text
 
-Rule 1: a field that has expired stays until a PURGE removes it (``kvstore/state/internal_entries.py``), but no
-command sees it, and a write to it makes a new one. So no command has to remove a million fields at once.
-Rule 2: an expired field never comes back. Rule 2 of ``kvstore/data/engine/keyspace.py`` says what a reader has to
-do for that.
+Rule 1: an expired field stays until a PURGE removes it (``kvstore/state/internal_entries.py``), but
+no command sees it, and a write to it makes a new one. So no command has to remove a million fields
+at once.
+Rule 2: an expired field never comes back. Rule 2 of ``kvstore/data/engine/keyspace.py`` says what a
+reader has to do for that.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from kvstore.data.engine.blocks import Blocks
 from kvstore.data.engine.execution_context import Deadline, ExpiredKeysError, Moment
 from kvstore.data.engine.value_types import EXPIRING_HASH, HASH, Value, ValueType, unpack
 
-_DEADLINE: Final = struct.Struct(">?Q")  # whether it is in Unix time, and the moment
-_KINDS: Final = (b"\0", b"\1")  # what deadlines in cluster time and in Unix time begin with
+_DEADLINE: Final = struct.Struct(">?Q")  # whether it is in Unix time, and the time
+_KINDS: Final = (b"\0", b"\1")  # the first byte of expiries in cluster time and in Unix time
 
 
 def next_deadlines(value: Value | None) -> Sequence[Deadline]:
-    """The earliest deadlines of the fields of a hash, one of each kind; none for other values."""
+    """A hash's earliest field expiries, one per clock; none for other values."""
     if type(value) is not str or value[0] != EXPIRING_HASH.letter:
         return ()
     return _read_next(unpack(value)[-1])
@@ -51,9 +52,9 @@ def _decode(data: bytes) -> Deadline:
 
 
 class ExpiringFields:
-    """The fields of a hash at the moment of a command.
+    """A hash with expiring fields, as the running command sees it.
 
-    Whatever has the name of a method of ``BlockMap`` does the same with those that have not expired.
+    Methods named like those of ``BlockMap`` do the same on the fields that have not expired.
     """
 
     def __init__(
@@ -65,16 +66,16 @@ class ExpiringFields:
         order: bytes = b"",
         next_: bytes = b"",
     ) -> None:
-        """The parts are those of any hash."""
+        """The parts may be those of an ordinary hash, too."""
         self.values = BlockMap(blocks, values)
         self._deadlines = BlockMap(blocks, deadlines)
         self._order = BlockMap(blocks, order)
-        self._next_part: bytes | None = next_  # None: the deadlines have changed
+        self._next_part: bytes | None = next_  # None: the expiries have changed
         self._next = _read_next(next_)  # as they were when the command began
         self._moment = moment
 
     def kept(self) -> tuple[ValueType, tuple[bytes, ...]]:
-        """The type and the parts that the hash has to have now."""
+        """The type and the parts to store for the hash."""
         if not len(self._deadlines):
             return HASH, (self.values.part,)
         if self._next_part is None:
@@ -83,10 +84,10 @@ class ExpiringFields:
         parts = self.values.part, self._deadlines.part, self._order.part, self._next_part
         return EXPIRING_HASH, parts
 
-    # ---- Which have expired ----
+    # ---- Expired fields ----
 
     def _ranks(self, now_ms: int) -> Sequence[range]:
-        """Where in ``_order`` the deadlines are that have passed by then."""
+        """The ranks in ``_order`` of the expiries that have passed by ``now_ms``."""
         if not any(map(self._moment.has_passed, self._next)):
             return ()
         rank, unix_ms = self._order.rank, now_ms + self._moment.clock_offset_ms
@@ -96,7 +97,7 @@ class ExpiringFields:
         )
 
     def _count_expired(self) -> int:
-        """Raises ExpiredKeysError if one has expired since the latest stamp."""
+        """Raises ExpiredKeysError if a field expired after the log's latest timestamp."""
         moment = self._moment
         count = sum(map(len, self._ranks(moment.now_ms)))
         if moment.if_expired == "report" and count > sum(map(len, self._ranks(moment.stamp_ms))):
@@ -104,7 +105,7 @@ class ExpiringFields:
         return count
 
     def _expired(self) -> list[bytes]:
-        """Their names. Raises ExpiredKeysError as well."""
+        """The names of the expired fields. May raise ExpiredKeysError."""
         if not self._count_expired():
             return []
         ranks = self._ranks(self._moment.now_ms)
@@ -115,7 +116,7 @@ class ExpiringFields:
         return [name[_DEADLINE.size :] for name, _ in self._order.slice(start, stop)]
 
     def exist(self) -> bool:
-        """Whether there are any. Raises ExpiredKeysError only if the answer depends on it."""
+        """Whether any field is unexpired. Raises ExpiredKeysError only if the answer depends on it."""
         if len(self.values) > sum(map(len, self._ranks(self._moment.now_ms))):
             return True
         return len(self) > 0
@@ -176,7 +177,7 @@ class ExpiringFields:
     # ---- What commands change ----
 
     def put(self, name: bytes, value: bytes) -> bool:
-        """The field does not expire any more."""
+        """Set a field and clear its expiry; returns whether it is new."""
         is_new = name not in self
         self.set_deadline(name, None)
         self.values.put(name, value)
@@ -195,7 +196,7 @@ class ExpiringFields:
         return self.values.remove(name)
 
     def set_deadline(self, name: bytes, deadline: Deadline | None) -> None:
-        """Let a field expire then, which must not have passed; None: never."""
+        """Set a field's expiry, which must not have passed; None: never."""
         old, new = self._deadlines.get(name), None if deadline is None else _encode(deadline)
         if old == new:
             return

@@ -1,15 +1,18 @@
-"""When keys were used last, or how often: what OBJECT tells, and what a cache keeps.
+"""Key access tracking (LRU and LFU), for OBJECT and for eviction.
 
-A node notes what its own clients use, and the nodes tell each other (``kvstore/service/access_gossip.py``). So all
-of them know the same within a second, and nobody has to be asked.
+Each node records its own clients' accesses, and gossips them to the others
+(``kvstore/service/access_gossip.py``). So all nodes agree within a second, and none has to be
+queried.
 
-Rule 1: a key never looks idle for longer than it was. Where knowledge ends, IDLETIME counts from there, as Redis
-counts from its start: see ``KeyUses.since_ms``. Whoever deletes what is idle deletes nothing that is in use.
-Rule 2: a change is a use too. The version of a key tells it (``kvstore/data/engine/revision_times.py``), so it is known
-as long as the key is there.
-Rule 3: other uses are kept by the CRC-32 of database and key, as reads may name keys that are long, and not there.
-There are two generations. One ends when it has as many marks as there are keys, and at least MARKS_MIN. A mark takes
-about 80 bytes. So all keys that are in use are known, unless many others come and go.
+Rule 1: a key never looks idle for longer than it was. Where the records end, IDLETIME counts from
+there, as Redis counts from its start: see ``KeyAccessTracker.since_ms``. So deleting idle keys
+never deletes one that is in use.
+Rule 2: a write is an access too. A key's version gives its time
+(``kvstore/data/engine/revision_times.py``), so it is known as long as the key exists.
+Rule 3: other accesses are stored by *fingerprint*, the CRC-32 of database and key, because reads
+may name keys that are long or missing. There are two generations. One ends when it has as many
+fingerprints as there are keys, and at least FINGERPRINTS_MIN. Each takes about 80 bytes. So all
+keys in use are known, unless many others come and go.
 """
 
 from __future__ import annotations
@@ -25,42 +28,44 @@ from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
 from kvstore.errors import BadRequestError
 
 MARKS_MIN: Final = 100_000
-# To put a key to the rest, and to tell it to the others, costs a tenth of a GET in a pipeline. So this many do that.
+# Flushing a key and gossiping it costs a tenth of a pipelined GET, so the rate is limited.
 SETTLED_PER_S: Final = 10_000
-SETTLED_MS: Final = 500  # between two such times: each wakes all nodes
+SETTLED_MS: Final = 500  # the minimum: each flush wakes all nodes
 NEW_BYTES_MAX: Final = 32 << 20
-_OVERHEAD_BYTES: Final = 100  # of a key that is new
+_OVERHEAD_BYTES: Final = 100  # of a pending key
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
     "adjust."
 )
-# Redis' counter of uses: where it begins, its end, and how much slower it gets with each step.
+# Redis' LFU counter: its initial value, its maximum, and lfu-log-factor.
 _FREQUENCY_MIN: Final = 5
 _FREQUENCY_MAX: Final = 255
 _SLOWNESS: Final = 10
 
-# Keys by their database, and how often each was used if uses are counted.
+# Keys by database, with access counts under LFU.
 _Keys = set[bytes] | Counter[bytes]
 _Noted = defaultdict[int, _Keys]
 
 
 class KeyUses:
-    """What one node knows of the uses of all keys.
+    """One node's record of when (LRU) or how often (LFU) each key was accessed.
 
-    ``note`` may be called by any thread, ``settle`` by one, and ``hear`` and ``learn`` by another.
+    Any thread may call ``record``. One thread calls ``flush``, and another ``merge_recent`` and
+    ``merge_history``.
     """
 
     def __init__(self, *, counts: bool = False, changes: RevisionTimes | None = None) -> None:
-        self.counts = counts  # how often keys are used, and not when
+        self.counts = counts  # track how often keys are accessed, rather than when
         self.changes = changes or RevisionTimes()
-        # All uses since then are known. JUST_NOW: none are.
+        # All accesses since this time are known. JUST_NOW: none are.
         self.since_ms = JUST_NOW
         self._began_ms = JUST_NOW  # the younger generation
-        self._left = MARKS_MIN  # uses until the next one, if they are counted
-        # By mark: the time of the last use in ms, or the number of uses.
+        self._left = MARKS_MIN  # under LFU, accesses until the next generation
+        # By fingerprint: the time of the last access in ms, or the number of accesses.
         self._recent: dict[int, int] = {}
         self._older: dict[int, int] = {}
-        # What was used at this node since ``settle``, and before it: another thread may be noting something there.
+        # Local accesses that are not flushed yet, double-buffered: another thread may still be
+        # adding to the buffer that was just closed.
         self._new: _Noted = defaultdict(self._no_keys)
         self._closed: _Noted = defaultdict(self._no_keys)
         self._closed_ms = 0
@@ -69,20 +74,20 @@ class KeyUses:
         return Counter() if self.counts else set()
 
     def forget(self) -> None:
-        """What was noted so far may be wrong."""
+        """Stop relying on the accesses that were recorded so far."""
         self.since_ms = self._began_ms = JUST_NOW
 
-    # ---- What is used ----
+    # ---- Recording ----
 
     def note(self, database: int, keys: Iterable[bytes]) -> None:
-        """These were used just now, at this node."""
+        """Record that this node has just accessed ``keys``."""
         self._new[database].update(keys)
 
     def settle(self, now_ms: int, revision: int, keys_count: int) -> Mapping[int, int]:
-        """Put what was noted to the rest. Returns it for the other nodes, which have to ``hear`` the same.
+        """Merge buffered accesses into the record. Returns them for the peers' ``merge_recent``.
 
-        Call it several times a second. If very many keys are in use, it waits until most of them were used again:
-        then it costs little for each use.
+        Call it several times a second. If very many keys are in use, it waits until most were
+        accessed again, which amortizes the cost.
         """
         self.changes.note(revision, now_ms)
         if self.since_ms == JUST_NOW:
@@ -104,13 +109,13 @@ class KeyUses:
         return used
 
     def _may_close(self, now_ms: int) -> bool:
-        """Whether what is new is to be put to the rest at the next call of ``settle``."""
+        """Whether the pending keys are to be merged at the next ``flush``."""
         count = size_bytes = 0
         for keys in [*self._new.values()]:
             try:
                 some = [*map(len, islice(keys, 100))]
             except RuntimeError:  # another thread has added a key since the first step
-                return False  # soon there is another look
+                return False  # the next call tries again
             count += len(keys)
             size_bytes += len(keys) * (_OVERHEAD_BYTES + sum(some) // max(1, len(some)))
         passed_ms = now_ms - self._closed_ms
@@ -124,7 +129,7 @@ class KeyUses:
         self._recent, self._older = {}, self._recent
 
     def hear(self, used: Mapping[int, int]) -> None:
-        """These marks were used just now, at this node or another. With each is the time, or how often."""
+        """Merge fresh accesses from any node: a time or a count by fingerprint."""
         recent = self._recent
         if not self.counts:
             recent.update(used)
@@ -133,18 +138,18 @@ class KeyUses:
             recent[mark] = recent.get(mark, 0) + count
             self._left -= count
 
-    # ---- For nodes that have missed something ----
+    # ---- Catching up a peer ----
 
     def marks(self) -> Sequence[int]:
-        """All that are known, some twice."""
+        """All known fingerprints, some of them twice."""
         return [*self._older, *self._recent]
 
     def known(self, marks: Iterable[int]) -> Sequence[int]:
-        """What there is to ``learn`` of each of these."""
+        """The time or count of each fingerprint, for a peer's ``merge_history``."""
         return [*map(self._settled_count if self.counts else self._settled_ms, marks)]
 
     def learn(self, marks: Iterable[int], known: Iterable[int]) -> None:
-        """Another node, which counts or not as this one does, knows this."""
+        """Merge the history of a peer that has the same policy (LRU or LFU)."""
         older = self._older  # which nobody else changes
         for mark, value in zip(marks, known, strict=True):
             if self.counts:
@@ -153,7 +158,7 @@ class KeyUses:
                 older[mark] = value
 
     def learn_since(self, since_ms: int) -> None:
-        """Another node has told all that was used since then."""
+        """Record that a peer has sent all accesses since ``since_ms``."""
         self.since_ms = min(self.since_ms, since_ms)
 
     # ---- What is known of a key ----
@@ -162,21 +167,21 @@ class KeyUses:
         return max(self._recent.get(mark, 0), self._older.get(mark, 0))
 
     def _settled_count(self, mark: int) -> int:
-        """Twice the number of uses. Those of the older generation count half."""
+        """Twice the number of accesses. Those of the older generation count half."""
         return 2 * self._recent.get(mark, 0) + self._older.get(mark, 0)
 
     def _new_count(self, database: int, key: bytes) -> int:
-        """The number of uses since ``settle``, if they are counted. Else it is above 0 if there were any."""
+        """The number of unflushed accesses under LFU; under LRU, above 0 if there were any."""
         noted = (self._new.get(database, ()), self._closed.get(database, ()))
         return sum(keys[key] if isinstance(keys, Counter) else key in keys for keys in noted)
 
     def worth(self, database: int, key: bytes, version: int) -> tuple[int, int]:
-        """What is worth least to a cache goes first."""
+        """A key's sort key for eviction: the lowest is evicted first."""
         mark, new_count = crc32(key, database), self._new_count(database, key)
         if self.counts:
             return self._settled_count(mark) + 2 * new_count, 0
         last_ms = JUST_NOW if new_count else self._settled_ms(mark)
-        # In a cache that changes quickly, many are used at the same time: then those stay that were read.
+        # With high churn many keys have the same time: keep those that were read.
         return max(last_ms, self.changes.at(version)), last_ms
 
     def idle_s(self, database: int, key: bytes, version: int, now_ms: int) -> int:

@@ -1,29 +1,31 @@
-"""Keys, values, versions, deadlines: the only place that changes a key.
+"""``Keyspace``: keys with their values, versions and expiries. All changes of a key go here.
 
-The functions of ``kvstore/data/basic_types/strings.py`` and ``kvstore/data/keys.py`` are made of these few methods.
-Whatever has to follow each change (the hash of the state, the memory that it takes, the flush to
-disk, the event that a client may wait for) follows here, once for all commands.
+The command functions, such as those of ``kvstore/data/basic_types/strings.py`` and
+``kvstore/data/keys.py``, are built from these few methods. Whatever must track each change (the
+state hash, memory usage, dirty rows, keyspace events) is updated here, once for all commands.
 
-A ``Keyspace`` is one of Redis' numbered databases. All of them live at the same ``Moment``.
+A ``Keyspace`` is one of Redis' numbered databases. All of them share one ``ExecutionContext``.
 
-Rule 1: a write that changes something has the next *revision*, a number that only grows. The keys
-that it writes get it as their *version*, whether their value or their deadline changed. Only what the
-consumers of a stream do leaves its version alone. A write that changes nothing leaves revision,
-versions and hash alone.
-Rule 2: an expired key never comes back (promise G5). While an entry of the log is applied, the time
-is the entry's own stamp, which is the same on every node, and an expired key is deleted as soon as
-a command meets it. A reader's clock proves nothing: another primary's clock may be behind it. But
-time in the log never goes back. So a reader may only miss a key that has expired by the latest stamp
-there. A read that meets a key which has expired since raises ``ExpiredKeysError``; the server puts
-the time into the log, and reads again.
+Rule 1: a write that changes something gets the next *revision*, a number that only grows. The keys
+that it writes get it as their *version*, whether their value or their expiry changed. Only the
+actions of a stream's consumers leave its version alone. A write that changes nothing leaves
+revision, versions and hash alone.
+Rule 2: an expired key never comes back (promise G5). While a log entry is applied, the time is the
+entry's timestamp, which is the same on every node, and an expired key is deleted as soon as a
+command meets it. A reader's clock proves nothing: another primary's clock may be behind it. But
+time in the log never goes back. So a read may only miss a key that has expired by the log's latest
+timestamp. A read that meets a key which has expired since raises ``ExpiredKeysError``; the server
+appends the time to the log, and reads again.
 
-Rule 3: a deadline that was given in Unix time stays in Unix time (docs/adr/0009). So it moves when the
-members' clocks are set right, and a time to live does not.
+Rule 3: an expiry given in Unix time stays in Unix time (docs/adr/0009). So it moves when the
+members' clocks are corrected, and a TTL does not.
 
-Rule 4: a change costs what it changes. What is long is kept in *blocks* (``kvstore/data/engine/blocks.py``). Its
-key has a pointer to them. So an EXPIRE does not touch them, and an LPUSH only one.
+Rule 4: a write costs in proportion to what it changes. Large values are stored in *blocks*
+(``kvstore/data/engine/blocks.py``), and the key holds a pointer. So EXPIRE touches no block, and
+LPUSH only one.
 
-Other times are cluster time in milliseconds (see ``raft/apply/cluster_clock.py``). The caller holds the store lock.
+Other times are cluster time in milliseconds (see ``raft/apply/cluster_clock.py``). The caller holds
+the store lock.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ from kvstore.data.engine.value_types import (
 from kvstore.protocol.arguments import Expiry
 
 Heap = list[tuple[int, bytes]]
-# In rows and hashes. A real deadline is later than the stamp of some entry, so it is never 0.
+# In rows and hashes. A real expiry is later than some entry's timestamp, so it is never 0.
 _NO_DEADLINE: Final = 0
 
 # The most that one PURGE deletes. Keys may be long, and an entry of the log has to fit into a frame.
@@ -71,14 +73,14 @@ EXPIRED_KEYS_BYTES_MAX: Final = 1024 * 1024
 # share of two dicts, which are between half and three quarters full. Calibrated against the
 # resident memory.
 RECORD_OVERHEAD_BYTES: Final = 240
-# What a text takes more than bytes of the same length.
+# The extra memory of a str over bytes of the same length.
 TEXT_OVERHEAD_BYTES: Final = 40
-# The memory that a deadline takes: an int, its share of a third dict, and a tuple in the heap.
+# The memory that an expiry takes: an int, its share of a third dict, and a tuple in the heap.
 DEADLINE_OVERHEAD_BYTES: Final = 165
 
 _HEAP_SLACK: Final = 1000
 _TTL_SAMPLES: Final = 50
-# So many keys are set together.
+# The size of a batch in ``put_all``.
 _TOGETHER_MIN: Final = 4
 _TOGETHER_MAX: Final = 64
 _LOADED_TOGETHER: Final = 500
@@ -88,11 +90,11 @@ _ALL_FIELDS: Final = 2**62  # as the most that are removed
 _OPENED_MAX: Final = 100  # collections that are kept open
 _Collection = TypeVar("_Collection")
 
-_NO_BLOCKS: Final = 2**62  # as the largest size of a whole string
+_NO_BLOCKS: Final = 2**62  # as the largest size of an inline string
 
 
 class WatchedKeys:
-    """The keys that a client has watched, and what it has seen of them."""
+    """The keys that a client WATCHes, with the versions that it saw."""
 
     def __init__(self) -> None:
         # By database and key; 0: there was no such key.
@@ -103,7 +105,7 @@ class WatchedKeys:
 
 
 class Keyspace:
-    """The keys of one database and what they hold, at the moment of one command."""
+    """One database: its keys and values, as the running command sees them."""
 
     def __init__(
         self, moment: Moment, number: int, databases: Databases[Keyspace], blocks: Blocks
@@ -118,7 +120,7 @@ class Keyspace:
         self._record_hash: Callable[[bytes, Value, int, int], int] = _first_record_hash
         self.changes: Changes[bytes] = Changes(Table.KEY, number)
         self.changes.rows_number = rows_number(number)
-        # Rows with a later version are in ``changes``.
+        # Rows with a later version are in ``dirty``.
         self._flushed_revision = 0
         self._whole_bytes_max = _NO_BLOCKS
         # Invariant: both have the same keys. They are two dicts of bytes and int, and not one of
@@ -131,9 +133,9 @@ class Keyspace:
         self._deadlines: dict[bytes, Deadline] = {}
         # Hashes with fields that expire. No set, because the garbage collector skips such dicts.
         self._expiring_hashes: dict[bytes, None] = {}
-        # (moment, key), the earliest first: deadlines in cluster time, and those in Unix time.
-        # Together they have every pair of ``_deadlines``, the ``next_deadlines`` of all hashes, and
-        # stale pairs that are no longer there: at most as many again plus _HEAP_SLACK.
+        # (time, key), the earliest first: expiries in cluster time, and those in Unix time.
+        # Together they have every pair of ``_expiries``, the ``next_field_expiries`` of all hashes,
+        # and stale pairs: at most as many again plus _HEAP_SLACK.
         self._heaps: tuple[Heap, Heap] = ([], [])
         self._order: KeyOrder | None = None  # made when somebody scans
         self.watches: dict[bytes, set[WatchedKeys]] = {}  # of this node's clients, by key
@@ -145,16 +147,15 @@ class Keyspace:
         return iter(self._values)
 
     def __contains__(self, key: bytes) -> bool:
-        """Whether a key is stored, maybe beyond its deadline."""
+        """Whether a key is stored, even if it has expired."""
         return key in self._values
 
     def expiring(self) -> Iterator[bytes]:
-        """The keys with a deadline."""
         return iter(self._deadlines)
 
     @property
     def expiring_count(self) -> int:
-        """The number of keys with a deadline."""
+        """The number of keys with an expiry."""
         return len(self._deadlines)
 
     @property
@@ -163,7 +164,7 @@ class Keyspace:
         return len(self._expiring_hashes)
 
     def mean_ttl_ms(self, now_ms: int) -> int:
-        """How long keys with a deadline still live on average, by a sample. From any thread, without a lock."""
+        """The mean TTL of keys with an expiry, from a sample. Any thread may call it, without a lock."""
         heaps, deadlines = self._heaps, self._deadlines
         step = sum(map(len, heaps)) // _TTL_SAMPLES + 1
         ends_ms = [ms for ms, key in heaps[0][step // 2 :: step] if deadlines.get(key) == ms]
@@ -185,10 +186,10 @@ class Keyspace:
     # ---- What commands see ----
 
     def get(self, key: bytes) -> Value | None:
-        """What a key holds; None if there is no such key, or no longer.
+        """A key's value; None if the key is missing or has expired.
 
-        ``kvstore/data/engine/block_strings.py`` reads a string, whether it is kept whole or not. ``parts`` is for
-        all other types.
+        ``kvstore/data/engine/block_strings.py`` reads a string, inline or in blocks. ``parts`` is
+        for all other types.
         """
         if key in self._deadlines and self.moment.is_over(self._deadlines[key]):
             if self.moment.if_expired == "delete":
@@ -205,10 +206,10 @@ class Keyspace:
         return value
 
     def strings(self, names: Sequence[bytes], now_ms: int) -> Sequence[bytes | None] | None:
-        """What GET answers for each of these at that time. None: one has expired, or is no short string."""
+        """Fast path: GET's reply for each key. None if one has expired, or is no inline string."""
         if self._deadlines:
             deadlines = [*filter(None, map(self._deadlines.get, names))]
-            # Those in Unix time are below 0, so they are looked at one by one.
+            # Expiries in Unix time are negative, so they are converted one by one.
             is_near = min(deadlines, default=now_ms + 1) <= now_ms
             if is_near and min(map(self.moment.deadline_ms, deadlines)) <= now_ms:
                 return None
@@ -243,10 +244,10 @@ class Keyspace:
     def open(
         self, key: bytes, kind: ValueType, make: Callable[[Keyspace, Sequence[bytes]], _Collection]
     ) -> _Collection:
-        """What ``make`` makes of the parts of a key's value, for a command to work on.
+        """Open a key's collection: call ``make`` on the parts of its value.
 
-        If all of it is in blocks, the value stays as it is while they change. So the next commands get the
-        same object. Raises WrongTypeError.
+        If all parts are in blocks, the value stays the same while they change, so the object is
+        cached for the next commands. Raises WrongTypeError.
         """
         value, opened = self.get(key), self.blocks.opened
         if type(value) is not str or value[0] != kind.letter:
@@ -271,7 +272,7 @@ class Keyspace:
         return self._deadlines.get(key)
 
     def deadline_ms(self, key: bytes) -> int | None:
-        """The same in cluster time."""
+        """A key's expiry in cluster time; None: never."""
         deadline = self._deadlines.get(key)
         return None if deadline is None else self.moment.deadline_ms(deadline)
 
@@ -283,7 +284,7 @@ class Keyspace:
         return not self._is_over(value)
 
     def note_look_up(self, *names: bytes) -> None:
-        """Somebody has just looked for these keys to read them."""
+        """Count a keyspace hit or miss for each key."""
         moment, may_be_over = self.moment, self._deadlines or self._expiring_hashes
         for key in names:
             if key in self._values and (not may_be_over or self.is_alive(key)):
@@ -292,19 +293,19 @@ class Keyspace:
                 moment.misses += 1
 
     def held(self, key: bytes) -> Value:
-        """What a key holds that ``is_alive``."""
+        """The value of a key that ``is_alive``, without an expiry check."""
         return self._values[key]
 
     def order(self) -> KeyOrder:
-        """The keys for SCAN. Other nodes have other buckets, so take no key to ``get`` from here."""
+        """The keys in SCAN order. Buckets differ between nodes, so never ``get`` a key taken from it."""
         if self._order is None:
             self._order = KeyOrder(self._values)
         return self._order
 
     def frozen(self, names: Iterable[bytes]) -> Keyspace:
-        """What these keys hold now, to be read while others change the store.
+        """A snapshot of these keys, to be read while others change the store.
 
-        The time there is that of the log: by then nobody has seen more fields expire.
+        Its clock is the log's latest timestamp, by which no reader has seen more fields expire.
         """
         values = {name: value for name in names if (value := self.get(name)) is not None}
         texts = [value for value in values.values() if isinstance(value, str)]
@@ -314,7 +315,7 @@ class Keyspace:
         return keys
 
     def frozen_whole(self) -> Keyspace:
-        """Like ``frozen`` for all keys, without their versions. Takes about 20 ms per million."""
+        """Like ``snapshot`` for all keys, without their versions. Takes about 20 ms per million."""
         gone = [key for key in self.overdue() if self.get(key) is None]
         values = self._values.copy()
         for key in gone:
@@ -334,7 +335,7 @@ class Keyspace:
         return [*map(self._values.get, names)]
 
     def overdue(self) -> set[bytes]:
-        """The stored keys that may have expired: all that have are among them. Visits no others."""
+        """A superset of the stored keys that have expired. Visits no other keys."""
         found = set()
         for heap, offset_ms in zip(self._heaps, (0, self.moment.clock_offset_ms), strict=True):
             nodes = [0]
@@ -346,14 +347,14 @@ class Keyspace:
         return {key for key in found if key in self._values}
 
     def deadline_after(self, expiry: Expiry) -> Deadline:
-        """The deadline that a command asks for; it may have passed already."""
+        """Convert a command's TTL or Unix time to an expiry; it may have passed already."""
         moment = self.moment
         if expiry.is_absolute and moment.keeps_unix_time:
             return Deadline(-max(1, expiry.ms))
         return Deadline(max(0, expiry.deadline_ms(moment.now_ms, moment.clock_offset_ms)))
 
     def report_expired(self, keys: Iterable[bytes]) -> None:
-        """Raises ExpiredKeysError if one of ``keys`` has expired since the latest stamp."""
+        """Raises ExpiredKeysError if one of ``keys`` expired after the log's latest timestamp."""
         if self.moment.if_expired == "report" and (self._deadlines or self._expiring_hashes):
             for key in keys:
                 if key in self._deadlines or key in self._expiring_hashes:
@@ -371,7 +372,7 @@ class Keyspace:
         keeps_blocks: bool = False,
         keeps_version: bool = False,
     ) -> None:
-        """Set a key. If the deadline has passed already, delete the key instead.
+        """Set a key. If the expiry has passed already, delete the key instead.
 
         The blocks of the former value are deleted, unless the new one is made of them
         (``keeps_blocks``). A key that ``keeps_version`` has not changed for those who watch it.
@@ -418,7 +419,7 @@ class Keyspace:
             self.tell(event, key)
 
     def put_all(self, names: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """``put`` each of these short strings, one after the other, with a revision for each."""
+        """``put`` each of these short strings in order, with one revision each."""
         # A few at a time, so that their rows stay in the processor's cache.
         for at in range(0, len(names), _TOGETHER_MAX):
             some = names[at : at + _TOGETHER_MAX], values[at : at + _TOGETHER_MAX]
@@ -428,21 +429,21 @@ class Keyspace:
                     self.put(name, value)
 
     def _put_together(self, names: Sequence[bytes], values: Sequence[bytes]) -> bool:
-        """``put_all`` without a loop in Python. False: it can't be done so, and nothing was done.
+        """``put_all`` without a Python loop. Returns False, with nothing done, if that is impossible.
 
-        Of a key that comes again only the last value counts.
+        For a repeated key only the last value counts.
         """
         moment, new = self.moment, dict(zip(names, values, strict=True))
         old: list[Any] = [*map(self._values.get, new)]
         types = {*map(type, old)}
-        if str in types or moment.events is not None:  # blocks to drop, or something to tell
+        if str in types or moment.events is not None:  # blocks to drop, or events to emit
             return False
         if self.watches:
             self._touch_watches(self.watches.keys() & new.keys())
         known: Collection[bytes] = new
         versions = dict(zip(names, itertools.count(moment.revision + 1)))
         old_versions = [*map(self._versions.get, new, itertools.repeat(0))]
-        # Somebody with a copy wants to hear of all changes.
+        # Cached rows must be invalidated on every change.
         since = moment.revision if self.changes.copied else self._flushed_revision
         self.changes.touch_all([n for n, v in zip(new, old_versions, strict=True) if v <= since])
         if NoneType in types:
@@ -476,9 +477,9 @@ class Keyspace:
         *,
         keeps_version: bool = False,
     ) -> None:
-        """Keep what a command has made of the parts of a key's value. It expires when it did.
+        """Store the parts of a modified collection, and keep the key's expiry.
 
-        If all parts are empty now, the key goes.
+        If all parts are empty, the key is deleted.
         """
         old = self._values.get(key)
         if not any(parts):
@@ -501,7 +502,7 @@ class Keyspace:
             self._renew(key, event)
 
     def _renew(self, key: bytes, event: str) -> None:
-        """Give a key its new version when only its blocks have changed: what ``put`` comes to then."""
+        """Give a key a new version when only its blocks have changed. Equivalent to ``put``."""
         if key in self.watches:
             self._touch_watches((key,))
         self.changes.touch(key)
@@ -539,9 +540,9 @@ class Keyspace:
         self.tell(event, key)
 
     def tell(self, event: str, key: bytes) -> None:
-        """Report an event that comes with another one: ``expire`` after ``set``.
+        """Emit a keyspace event, such as ``expire`` after ``set``.
 
-        Some changes have no event. Theirs is empty.
+        An empty event name emits nothing.
         """
         if event and self.moment.events is not None:
             self.moment.events.append(Event(event, self.number, key))
@@ -552,7 +553,7 @@ class Keyspace:
             if isinstance(value, str):
                 self._drop(value)
         old = self._values
-        # New dicts: a flush that is under way goes on with the old ones.
+        # New dicts: a flush in flight continues with the old ones.
         self._values, self._versions, self._deadlines, self._heaps = {}, {}, {}, ([], [])
         self._expiring_hashes = {}
         self._order = None
@@ -564,7 +565,7 @@ class Keyspace:
         """Exchange all keys with another database; they keep their versions."""
         for keys in (self, other):
             keys._touch_watches([k for k in keys.watches if self.is_alive(k) or other.is_alive(k)])
-        # Copies: a flush that is under way goes on with the old dicts. They take some tens of
+        # Copies: a flush in flight continues with the old dicts. They take some tens of
         # milliseconds per million keys.
         self._values, other._values = other._values.copy(), self._values.copy()
         self._versions, other._versions = other._versions.copy(), self._versions.copy()
@@ -583,7 +584,7 @@ class Keyspace:
         self.moment.revision = self.moment.next_revision
 
     def touch_all_watches(self) -> None:
-        """Another state is about to take the place of this one."""
+        """Invalidate every WATCH, because another state is about to replace this one."""
         self._touch_watches(self.watches)
 
     def _touch_watches(self, keys: Iterable[bytes]) -> None:
@@ -604,7 +605,7 @@ class Keyspace:
         self._trim_heaps()
 
     def _follow_fields(self, key: bytes, old: Value | None, new: Value | None) -> None:
-        """Note when the fields of a hash expire, if that has changed."""
+        """Update the heaps if a hash's next field expiries have changed."""
         before, after = next_deadlines(old), next_deadlines(new)
         if before == after:
             return
@@ -637,7 +638,7 @@ class Keyspace:
     # ---- Long strings ----
 
     def keep_in_blocks(self) -> None:
-        """The members have agreed on level 6: long strings are kept in blocks from now on."""
+        """Store long strings in blocks from now on. Called when the cluster reaches level 6."""
         self._whole_bytes_max = STRING_BYTES_MAX
         # Sorted, because the order of a dict depends on how this node got its state.
         for key in sorted(k for k, v in self._values.items() if len(v) > STRING_BYTES_MAX):
@@ -655,7 +656,7 @@ class Keyspace:
         return value if type(value) is bytes else b"".join(self.pieces(value))
 
     def pieces(self, value: Value) -> Iterator[bytes]:
-        """A string in pieces, one after the other. Raises WrongTypeError."""
+        """A string's chunks, in order. Raises WrongTypeError."""
         if isinstance(value, bytes):
             return iter((value,))
         if type_of(value) is not LONG_STRING:
@@ -663,7 +664,7 @@ class Keyspace:
         return self.blocks.pieces(*unpack(value))
 
     def copied(self, value: Value) -> Value:
-        """The same value, with blocks of its own."""
+        """A copy of a value, with its own blocks."""
         if isinstance(value, bytes):
             return value
         return pack(type_of(value), [*map(self.blocks.copy, unpack(value))])
@@ -676,12 +677,12 @@ class Keyspace:
     # ---- Expired keys ----
 
     def due(self, now_ms: int, limit: int) -> list[tuple[bytes, Deadline]]:
-        """Keys whose deadline has passed, with their deadlines, the earliest first: for one PURGE.
+        """The expired keys for one PURGE, with their expiries, the earliest first.
 
-        A hash of which a field has expired comes with the deadline of the field. There are at most
-        ``limit`` keys, and EXPIRED_KEYS_BYTES_MAX of them unless the first one is longer.
+        A hash with an expired field comes with that field's expiry. There are at most ``limit``
+        keys, and EXPIRED_KEYS_BYTES_MAX bytes of them unless the first one is longer.
         """
-        if not any(self._heaps):  # as is asked ten times a second
+        if not any(self._heaps):  # the common case, ten times a second
             return []
         found: list[tuple[int, bytes, Deadline]] = []
         for sign, ahead_ms in ((1, 0), (-1, self.moment.clock_offset_ms)):
@@ -721,7 +722,7 @@ class Keyspace:
         return len(names)
 
     def end_moments(self) -> None:
-        """Delete the keys and fields whose deadline in Unix time has passed."""
+        """Delete the keys and fields whose expiry in Unix time has passed."""
         has_passed = self.moment.has_passed
         ended = [
             key
@@ -739,14 +740,14 @@ class Keyspace:
         for key in sorted(ended):
             self.purge_fields(key, _ALL_FIELDS)
 
-    # ---- To the disk and back ----
+    # ---- Persistence ----
 
     def row(self, key: bytes) -> KeyRow | None:
         """The row of a key for the disk; None if there is no such key."""
         return _row(self._values, self._versions, self._deadlines, key)
 
     def begin_flush(self) -> TableFlush[bytes]:
-        """See ``kvstore/data/engine/dirty_rows.py``."""
+        """Start a flush of the dirty keys: see ``kvstore/data/engine/dirty_rows.py``."""
         self._flushed_revision = self.moment.revision
         row = partial(_row, self._values, self._versions, self._deadlines)
         return self.changes.begin_flush(row)
@@ -782,12 +783,12 @@ class Keyspace:
         self._make_heaps()
 
     def hash_cheaply(self) -> None:
-        """The members have agreed on level 4. Takes a second per million keys."""
+        """Switch to the CRC record hash, at cluster level 4. Takes a second per million keys."""
         self._record_hash = _record_hash
         self.hash = self.recompute_hash()
 
     def recompute_hash(self) -> int:
-        """``hash`` from scratch, for audits; takes about a second per million keys."""
+        """Compute ``hash`` from scratch, for hash checks; takes about a second per million keys."""
         versions, deadlines, record_hash = self._versions, self._deadlines, self._record_hash
         return sum(
             record_hash(key, value, versions[key], deadlines.get(key, _NO_DEADLINE))
@@ -796,7 +797,7 @@ class Keyspace:
 
 
 class HiddenKeyspace(Keyspace):
-    """Rows that no client can name: nobody is told what happens to them."""
+    """The system keys, which clients can't name. It emits no keyspace events."""
 
     def __init__(self, moment: Moment, databases: Databases[Keyspace], blocks: Blocks) -> None:
         super().__init__(moment, SYSTEM_ROWS, databases, blocks)
@@ -823,7 +824,7 @@ def _row(
 
 
 def _for_one_purge(pairs: Iterable[tuple[bytes, Deadline]]) -> list[tuple[bytes, Deadline]]:
-    """The first of these, as many as fit into one entry of the log, but at least one."""
+    """The leading pairs that fit into one log entry, but at least one."""
     taken: list[tuple[bytes, Deadline]] = []
     room_bytes = EXPIRED_KEYS_BYTES_MAX
     for pair in pairs:
@@ -838,11 +839,12 @@ def _for_one_purge(pairs: Iterable[tuple[bytes, Deadline]]) -> list[tuple[bytes,
 
 
 def _record_hash(key: bytes, value: Any, version: int, deadline: int) -> int:
-    """The hash from level 4 on. It finds what a bug or bad memory does; no attacker is meant.
+    """The record hash from level 4 on. It detects bugs and bad memory, not attacks.
 
-    The length of the key is in it: without it, ``ab`` + ``c`` and ``a`` + ``bc`` would look the same.
+    The length of the key is in it: without it, ``ab`` + ``c`` and ``a`` + ``bc`` would look the
+    same.
     """
-    if type(value) is str:  # then the version counts in a way that is quickly changed
+    if type(value) is str:  # the version enters linearly, so that it is cheap to update
         weight = _weight(key)
         return crc32(value.encode("latin-1"), weight) + version * weight + deadline
     return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + deadline

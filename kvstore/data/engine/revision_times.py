@@ -1,8 +1,8 @@
-"""When the last changes were made: the time of a revision, which is the version of a key.
+"""Maps revisions, and so key versions, to the approximate time of the write.
 
-The state has no room for a time of each change. So each node notes now and then which revision has been
-reached. Of older moments it keeps fewer: a time may be too late by a fiftieth of what has passed since then, and by
-the pause between two notes. It is never too early.
+The state does not store a time for each change. Instead each node samples the current revision now
+and then, and thins out older samples. A time may be too late by a fiftieth of its age, plus the
+sampling interval. It is never too early.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ _POINTS_MAX: Final = 2000  # of which about half are left when they get more
 
 
 class RevisionTimes:
-    """By which time each revision was there, in ms. One thread notes, and another may learn."""
+    """Samples of (revision, time in ms). One thread records, and another may merge."""
 
     def __init__(self) -> None:
         # Revisions, and their times. Invariant: both grow from one point to the next.
         self._points: tuple[list[int], list[int]] = [], []
 
     def note(self, revision: int, now_ms: int) -> None:
-        """So far it goes now."""
+        """Record that the store had reached ``revision`` at ``now_ms``."""
         if len(self._points[0]) >= _POINTS_MAX:
             self.learn(())
         revisions, times_ms = self._points
@@ -34,17 +34,17 @@ class RevisionTimes:
             revisions.append(revision)
 
     def at(self, revision: int) -> int:
-        """By then it was there. JUST_NOW: it has come since the last note."""
+        """A time by which ``revision`` existed; JUST_NOW if it is newer than the last sample."""
         revisions, times_ms = self._points
         place = bisect_left(revisions, revision)
         return times_ms[place] if place < len(revisions) else JUST_NOW
 
     def points(self) -> list[tuple[int, int]]:
-        """All that is known: revisions, each with its time."""
+        """All samples, as (revision, time)."""
         return [*zip(*self._points, strict=False)]
 
     def learn(self, points: Iterable[tuple[int, int]]) -> None:
-        """Another node has noted these. Keeps what is needed of both."""
+        """Merge another node's samples, and drop those that the error bound does not need."""
         every = sorted({*self.points(), *points}, reverse=True)
         kept = every[:1]
         for (revision, time_ms), (_, before_ms) in pairwise([*every[1:], (0, 0)]):

@@ -1,7 +1,7 @@
 """Deterministic random numbers for SPOP, and random numbers for reads such as SRANDMEMBER.
 
-The seed of a write follows from the log, so all nodes draw the same members, and so does the
-process that runs scripts. Each read gets a new seed.
+The seed of a write follows from the log, so all nodes draw the same members, and so does the script
+worker. Each read gets a new seed.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ _reads: Final = count()
 
 
 class Chance:
-    """Numbers that follow from a seed, by the generator SplitMix64."""
+    """A seeded SplitMix64 generator."""
 
     def __init__(self, seed: int) -> None:
         self._state = seed
 
     @classmethod
     def of_read(cls, moment: Moment) -> Chance:
-        """Another one for each read."""
+        """A generator with a new seed for each read."""
         return cls(crc32(b"%d %d" % (moment.now_ms, next(_reads))))
 
     @classmethod
@@ -57,7 +57,7 @@ class Chance:
         return (number ^ number >> 31) * limit >> 64
 
     def ranks(self, length: int, count: int) -> list[int]:
-        """Which elements to take of so many, as Redis reads a count: a negative one may repeat some.
+        """Draw ``count`` ranks below ``length``. As in Redis, a negative count allows repeats.
 
         Raises TooLargeError.
         """
@@ -67,7 +67,7 @@ class Chance:
             return [self.below(length) for _ in range(-count if length else 0)]
         if count >= length:
             return [*range(length)]
-        # Floyd's way: each choice of ranks is as likely as the others, and few numbers are drawn.
+        # Floyd's algorithm: every subset is equally likely, and few numbers are drawn.
         taken: dict[int, None] = {}
         for last in range(length - count, length):
             rank = self.below(last + 1)
@@ -76,8 +76,8 @@ class Chance:
 
 
 def ranks_to_read(keys: Keyspace, length: int, count: int | None) -> list[int]:
-    """``Chance.ranks`` for a read; None: one of them. Raises LongReadError."""
+    """``DeterministicRng.sample_ranks`` for a read; None: one rank. Raises LongReadError."""
     count = 1 if count is None else count
     drawn_count = 0 if count >= length else abs(count)
-    keys.blocks.require_few(drawn_count)  # others would wait already while the ranks are drawn
+    keys.blocks.require_few(drawn_count)  # drawing the ranks alone could stall others
     return Chance.of_read(keys.moment).ranks(length, count)

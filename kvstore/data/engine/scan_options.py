@@ -1,4 +1,4 @@
-"""The words of SCAN and its kin, and the steps of those that scan one collection."""
+"""The cursor and options of SCAN, HSCAN, SSCAN and ZSCAN, and one step of a collection scan."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _CURSOR: Final = re.compile(rb"(?:[+-]?[0-9]{1,20})?")
 
 
 def parse_cursor(text: bytes) -> int:
-    """The position where a scan goes on. Raises BadRequestError."""
+    """Parse a scan cursor. Raises BadRequestError."""
     digits = text.partition(b"\0")[0]
     if not _CURSOR.fullmatch(digits) or abs(cursor := int(digits or b"0")) >= 2**64:
         raise BadRequestError("invalid cursor")
@@ -39,7 +39,7 @@ class ScanOptions(NamedTuple):
 
 
 def parse_scan_options(argv: Argv, start: int) -> ScanOptions:
-    """Those that begin at this word. Raises BadRequestError."""
+    """Parse the options from ``argv[start]`` on. Raises BadRequestError."""
     name, options = argv[0].upper(), ScanOptions()
     rest = iter(argv[start:])
     for word in rest:
@@ -66,7 +66,7 @@ class Scannable(Protocol[Value]):
     def __len__(self) -> int: ...
 
     def scan(self, position: int, count: int) -> tuple[list[tuple[bytes, Value]], int]:
-        """At least so many, and the next position; 0 at the beginning and at the end."""
+        """At least ``count`` pairs, and the next cursor (0 at the start and the end)."""
 
 
 def scan_names(names: Scannable[Value], argv: Argv) -> tuple[bytes, list[tuple[bytes, Value]]]:

@@ -1,13 +1,12 @@
 """The keys in an order that all nodes share, for SCAN.
 
-A key's position is the CRC-32 of its name. SCAN hands out the keys from one position to another,
-and its cursor is the next position: 0 at the beginning, and 0 again at the end. So a scan can go on
-at any node, at any time, and a key that is there all the while can't be missed. Nothing has to be
-remembered for a client.
+A key's position is the CRC-32 of its name. SCAN returns the keys in a range of positions, and its
+cursor is the next position: 0 at the start, and 0 again at the end. So a scan can continue on any
+node, at any time, and never misses a key that exists throughout. No state is kept for a client.
 
-A ``KeyOrder`` is made when somebody scans. Writes only tell it which keys come and go, and once it
-has heard of too many it is dropped. Each node has its own, so nothing in it may decide what an
-entry of the log does.
+A ``ScanOrder`` is built on the first scan. Writes only report created and deleted keys to it, and
+after too many it is dropped. Each node has its own, so nothing in it may affect how a log entry is
+applied.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ PAGE_BYTES_MAX: Final = 1 << 20
 
 
 class KeyOrder:
-    """Keys in buckets. Each bucket has a range of positions, one after the other."""
+    """The keys in buckets, each of which covers a range of positions."""
 
     def __init__(self, keys: Collection[bytes]) -> None:
         bits = (len(keys) // _BUCKET_KEYS).bit_length()
@@ -32,17 +31,17 @@ class KeyOrder:
         # Dicts of bytes and None, because the garbage collector skips those.
         self._buckets: list[dict[bytes, None]] = [{} for _ in range(1 << bits)]
         self._unsorted = list(keys)
-        # To make a new order costs as much as so many changes, and lets go of the deleted keys.
+        # Rebuilding costs as much as this many changes, and frees the deleted keys.
         self._changes_left = max(_CHANGES_MIN, len(keys) // 2)
 
     def touch(self, key: bytes) -> bool:
-        """A key was created or deleted. False: drop this order, it has grown too old."""
+        """Record that a key was created or deleted. False: the order is too stale, drop it."""
         self._unsorted.append(key)
         self._changes_left -= 1
         return self._changes_left > 0
 
     def sort(self, keys_max: int) -> bool:
-        """Put this many new keys into their places; whether all are there. A million take a second."""
+        """Sort up to ``keys_max`` new keys into buckets; True if none remain. A million take 1 s."""
         part = self._unsorted[-keys_max:]
         del self._unsorted[-keys_max:]
         buckets, shift = self._buckets, self._shift

@@ -1,13 +1,16 @@
-"""Moments for TIME, of which none comes twice: programs make names of them.
+"""Unique timestamps for TIME, because applications build ids from them.
 
-Redis runs one command after the other, so there two of them hardly ever see the same microsecond. Here
+Redis runs one command after the other, so there two of them hardly ever see the same microsecond.
+Here
 several nodes answer TIME, and many scripts run at the time of one entry.
 
-Rule 1: each source counts on from its last moment if its clock has not passed that yet.
-Rule 2: moments of different sources end with different digits. So no source has to ask the others, and it
-does no harm if the clock of the next primary is slightly behind. Three digits are for scripts, by the term of
-the primary that runs them, and the others for the nodes, and for the scripts that a secondary runs.
-Rule 3: if there are more members than digits for them, several share a digit, and take turns in the tens.
+Rule 1: each source counts on from its last timestamp if its clock has not passed that yet.
+Rule 2: timestamps of different sources end with different digits. So sources need no coordination,
+and it does no harm if the next primary's clock is slightly behind. Three digits are for scripts, by
+the term of the primary that runs them, and the others for the nodes, and for the scripts that a
+secondary runs.
+Rule 3: if there are more members than digits for them, several share a digit, and take turns in the
+tens.
 
 Pure. The sources are ``kvstore/scripts/runner.py`` and ``kvstore/service/node_time.py``.
 """
@@ -19,10 +22,10 @@ from typing import Final
 
 _SCRIPT_DIGITS: Final = 3
 _NODE_DIGITS: Final = 10 - _SCRIPT_DIGITS
-# In the place of a digit: these scripts run on a secondary, and get the moments of that node.
+# Instead of a digit: these scripts run on a secondary, and get that node's timestamps.
 ASK_FOR_TIME: Final = -1
-# If Unix time was set back by more than this, the moments follow it, as in Redis. They would stand still for
-# as long otherwise.
+# If Unix time was set back by more than this, the timestamps follow it, as in Redis. Otherwise they
+# would stand still for that long.
 SET_BACK_US: Final = 1_000_000
 
 
@@ -32,7 +35,7 @@ def digit_of_term(term: int) -> int:
 
 
 def slot_of_node(position: int, members_count: int) -> tuple[int, int]:
-    """The remainder and the modulus of a node's moments, by its position among the members.
+    """The remainder and the modulus of a node's timestamps, by its position among the members.
 
     With up to seven members these are a last digit and 10, as in older versions.
     """
@@ -42,14 +45,14 @@ def slot_of_node(position: int, members_count: int) -> tuple[int, int]:
 
 
 class UniqueTimes:
-    """The moments of one source."""
+    """Generates one source's strictly increasing timestamps, in microseconds."""
 
     def __init__(self) -> None:
         self._last_us = 0
-        self._latest_clock_us = 0  # the moments may run ahead of it
+        self._latest_clock_us = 0  # the timestamps may run ahead of it
 
     def next(self, now_us: int, remainder: int, modulus: int = 10) -> int:
-        """The first moment from now on that is free and leaves this remainder."""
+        """The first unused timestamp from ``now_us`` on that has this remainder."""
         if now_us <= self._latest_clock_us - SET_BACK_US:
             self._last_us = self._latest_clock_us = 0
         self._latest_clock_us = max(self._latest_clock_us, now_us)

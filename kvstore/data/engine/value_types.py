@@ -1,11 +1,12 @@
-"""The types of values.
+"""The value types, and how a value is packed in memory.
 
-A string is plain ``bytes``. Any other value is a text: a letter for its type, and then its *parts*, one
-character for each byte. A part is content, or names blocks elsewhere: see ``kvstore/data/engine/blocks.py``.
+An inline string is ``bytes``. Any other value is a ``str``: a letter for its type, then its
+*parts*, one character per byte. A part is inline content, or a pointer to blocks: see
+``kvstore/data/engine/blocks.py``.
 
-Texts, because Python's garbage collector skips dicts of such objects. One dict or one object of a class
-for each hash would make it look at every key: 60 ms for a million. On the disk a text tells itself from
-a string, too.
+``str`` is used because Python's garbage collector skips dicts of such objects. A dict or an
+instance for each hash would make it visit every key: 60 ms for a million. On disk, too, the type
+tells a packed value from a string.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError
 
-# The bytes of a string, or a text for anything else.
+# The bytes of a string, or a packed str for anything else.
 Value = bytes | str
 
 
 class ValueType(NamedTuple):
-    """A type of value that is kept as a text."""
+    """A type of value that is packed into a str."""
 
     letter: str
     name: str  # as TYPE answers it
@@ -66,7 +67,7 @@ def type_of(value: str) -> ValueType:
 
 
 def pack(kind: ValueType, parts: Sequence[bytes]) -> str:
-    """The value that has these parts."""
+    """Pack a type and its parts into a value."""
     if len(parts) == 1:
         return kind.letter + parts[0].decode("latin-1")
     lengths = _LENGTHS[len(parts)].pack(*map(len, parts[:-1]))
@@ -75,7 +76,7 @@ def pack(kind: ValueType, parts: Sequence[bytes]) -> str:
 
 def unpack(value: str) -> tuple[bytes, ...]:
     """The parts of a value."""
-    # Of short values, those in blocks are read again and again.
+    # Cached: the short values that point to blocks are unpacked again and again.
     return _unpack_short(value) if len(value) <= _SHORT_MAX else _unpack(value)
 
 

@@ -1,6 +1,7 @@
-"""The checksum behind Redis' dumps, CRC-64 with the polynomial that Jones found.
+"""CRC-64 with the Jones polynomial: the checksum of Redis' dumps.
 
-An integer stands for a polynomial: bit n is the factor of x**n, and ^ adds. So Python's long integers do
+An integer stands for a polynomial: bit n is the factor of x**n, and ^ adds. So Python's long
+integers do
 the work, which byte by byte would take thirty times as long.
 """
 
@@ -11,9 +12,9 @@ from typing import Final
 _GENERATOR: Final = 1 << 64 | 0xAD93D23594C935A9
 _REVERSED_BYTES: Final = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
 
-# The generator divides x**6953 + x**3171 + ... + 1, which a search among such short sums has found. So a
-# bit that stands in the place of the first one can go to those of the others instead. It divides the
-# squares of that sum too, whose exponents are twice as high.
+# The generator divides x**6953 + x**3171 + ... + 1, found by a search among such short sums. So a
+# bit at the highest exponent can be moved to the other exponents instead. It also divides the
+# squares of that sum, whose exponents are twice as high.
 _TOP: Final = 6953
 _OTHERS: Final = (3171, 2341, 1203, 716, 497, 329, 0)
 _SQUARES: Final = 6
@@ -35,7 +36,7 @@ def crc64(data: bytes, before: int = 0) -> int:
 
 
 def _folded(number: int, squares: int) -> int:
-    """A number with the same remainder, and at most ``_TOP << squares`` bits."""
+    """A number with the same remainder, and at most ``_TOP_EXPONENT << squares`` bits."""
     top = _TOP << squares
     while high := number >> top:
         number ^= high << top

@@ -1,4 +1,4 @@
-"""Redis' compact forms of small collections, and its compression: bytes in, elements out.
+"""Redis' compact encodings (listpack, ziplist, zipmap, intset), and LZF decompression.
 
 | form | what it holds | written by |
 |---|---|---|
@@ -41,7 +41,7 @@ _INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 
 
 def read_listpack(data: bytes) -> list[bytes]:
-    """The elements. Integers come as their digits."""
+    """The elements of a listpack. Integers are returned as decimal digits."""
     if _HEADER.unpack_from(data)[0] != len(data):
         raise ValueError
     at = _HEADER.size
@@ -81,12 +81,12 @@ _LENGTH_STEPS: Final = (1 << 7, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
 
 
 def _length_bytes(size_bytes: int) -> int:
-    """How many bytes the length of an element takes, which stands behind it."""
+    """The size of the backlen that follows an element of this size."""
     return 1 + bisect_right(_LENGTH_STEPS, size_bytes)
 
 
 def write_listpack(elements: Iterable[bytes | int]) -> bytes:
-    """Digits in ``bytes`` stay text, which Redis reads as well."""
+    """Encode a listpack. Digits in ``bytes`` stay strings, which Redis reads as well."""
     parts = []
     for element in elements:
         if isinstance(element, bytes):
@@ -103,7 +103,7 @@ def write_listpack(elements: Iterable[bytes | int]) -> bytes:
 
 
 def _length_behind(size_bytes: int) -> bytes:
-    """It is read from its end: seven bits a byte, and a highest bit where there are more."""
+    """Encode a backlen, which is read backwards: seven bits a byte, the top bit set if more follow."""
     first, *others = reversed(range(0, 7 * _length_bytes(size_bytes), 7))
     return bytes([size_bytes >> first, *(size_bytes >> at & 0x7F | 0x80 for at in others)])
 
@@ -116,7 +116,7 @@ _ZIPLIST_INTEGER_BYTES: Final = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
 
 
 def read_ziplist(data: bytes) -> list[bytes]:
-    """The elements. Integers come as their digits."""
+    """The elements of a ziplist. Integers are returned as decimal digits."""
     if int.from_bytes(data[:4], "little") != len(data):
         raise ValueError
     at = _ZIPLIST_HEADER_BYTES
@@ -151,7 +151,7 @@ def read_ziplist(data: bytes) -> list[bytes]:
 
 
 def read_zipmap(data: bytes) -> list[bytes]:
-    """Names and values in turns."""
+    """The names and values of a zipmap, alternating."""
     at = 1
     found = []
     while data[at] != _END:
@@ -187,7 +187,7 @@ def read_intset(data: bytes) -> list[bytes]:
 
 
 def decompress(data: bytes, size_bytes: int) -> bytes:
-    """The text that LZF made this of.
+    """Decompress LZF data to exactly ``size_bytes`` bytes.
 
     A byte below 32 says how many bytes follow as they are, less one. Any other begins a reference
     to what was there before: three bits for the length, less two, and 13 for the distance, less

@@ -1,12 +1,14 @@
-"""Values in Redis' own format: that of DUMP, and of the keys in a ``dump.rdb``.
+"""RDB value serialization: the format of DUMP, and of the keys in a ``dump.rdb``.
 
-Rule 1: this module reads every form that Redis 2 to 8 and Valkey up to 9 have written. It writes the plainest
-one that 7.0 reads, as Redis packs what it reads anew. Only fields that expire need 7.4.
+Rule 1: this module reads every encoding that Redis 2 to 8 and Valkey up to 9 have written. It
+writes the simplest one that 7.0 reads, as Redis re-encodes what it loads. Only expiring fields need
+7.4.
 Rule 2: it knows no keys and no commands. ``kvstore/data/dump.py`` puts values into the store.
-Rule 3: wrong data gives RdbError. Time and memory follow from the bytes that are there, and not from what
-they claim. What is compressed may become ``room_bytes`` in all.
+Rule 3: malformed data raises RdbError. Time and memory follow from the bytes that are there, not
+from what they claim. Compressed data may expand to ``decompress_budget`` bytes in all.
 
-Source: the forms were found out from dumps of Redis 6.2, 7.0, 8.6 and 8.8 and of Valkey 8.1 and 9.1, and from
+Source: the forms were found out from dumps of Redis 6.2, 7.0, 8.6 and 8.8 and of Valkey 8.1 and
+9.1, and from
 descriptions of the others, which are those of Redis 8.10. Tests exchange values with Redis 7.0.15.
 """
 
@@ -31,18 +33,18 @@ from kvstore.protocol.arguments import canonical_int
 
 
 class RdbError(ValueError):
-    """These bytes are no value, or one that this program does not know."""
+    """The data is malformed, or is a value that this version can't read."""
 
 
 class ForeignTypeError(RdbError):
-    """This store lacks the type of this value. The reader stands behind it."""
+    """This store lacks the value's type. The reader has skipped the value."""
 
     def __init__(self, name: str) -> None:
         super().__init__(f"its type is {name}, which can't be stored here")
 
 
 class UnknownTypeError(RdbError):
-    """Nobody here knows where this value ends, or what else it is."""
+    """The type code is unknown, so the value can't even be skipped."""
 
     def __init__(self, kind: int) -> None:
         super().__init__(f"the type {kind} is unknown here")
@@ -75,7 +77,7 @@ class SortedSetValue(list[tuple[bytes, float]]):
 
 # 64 bits of milliseconds, and 64 bits that tell entries of the same one apart.
 StreamId = int
-StreamEntry = tuple[StreamId, list[bytes]]  # with fields and values in turns
+StreamEntry = tuple[StreamId, list[bytes]]  # with alternating fields and values
 
 
 class Pending(NamedTuple):
@@ -113,10 +115,10 @@ Content = (
 
 
 def in_order(content: Content) -> Content:
-    """The same for all contents that hold the same.
+    """Normalize a value, so that equal values compare equal.
 
-    They may differ in the order of what has none, and in how a hash is written of which no field expires:
-    Redis goes on to write one that had such a field as if it still had.
+    They may differ in the order of unordered elements, and in the type of a hash without expiring
+    fields: Redis keeps writing one that had such a field as if it still had.
     """
     if isinstance(content, ExpiringHashValue) and not any(end for _, _, end in content):
         content = HashValue((field, value) for field, value, _ in content)
@@ -126,7 +128,7 @@ def in_order(content: Content) -> Content:
 
 
 def for_redis_7(content: Content) -> Content:
-    """The same without what Redis 7.0 lacks: there the fields of a hash never expire."""
+    """The value without field expiries, which Redis 7.0 lacks."""
     if isinstance(content, ExpiringHashValue):
         return HashValue((field, value) for field, value, _ in content)
     return content
@@ -142,18 +144,18 @@ _SCORE_BYTES: Final = 8
 _ID_BYTES: Final = 16
 _HALF: Final = 2**64 - 1  # the bits of one half of an id
 _UNKNOWN: Final = 2**64 - 1  # how many entries a group has read
-_COUNT_MAX: Final = 2**63  # one by one, no count gets from here to what 64 bits can't hold
+_COUNT_MAX: Final = 2**63  # counting up from here never overflows 64 bits
 
 
 class Reader:
-    """Takes one part after the other. Raises IndexError where the data ends too early."""
+    """Reads RDB primitives in sequence. Raises IndexError if the data ends too early."""
 
     def __init__(self, data: bytes | mmap, room_bytes: int) -> None:
         self.data = data
         self.at = 0
-        self.room_bytes = room_bytes  # for what was compressed
+        self.room_bytes = room_bytes  # in bytes
         self.templates: dict[int, list[bytes]] = {}  # names of fields that many hashes share
-        self.dropped: set[str] = set()  # sentences about what values had that has no place here
+        self.dropped: set[str] = set()  # warnings about data that this store drops
 
     @property
     def is_at_end(self) -> bool:
@@ -167,7 +169,7 @@ class Reader:
         return part
 
     def number(self, size_bytes: int) -> int:
-        """A whole number, its lowest byte first."""
+        """Read a little-endian unsigned integer."""
         return int.from_bytes(self.take(size_bytes), "little")
 
     def length(self) -> int:
@@ -199,9 +201,9 @@ class Reader:
         return decompress(self.take(compressed_bytes), size_bytes)
 
     def strings(self, count: int, tail_bytes: int = 0) -> list[bytes]:
-        """So many strings, each with so many bytes that stand behind it.
+        """Read ``count`` strings, each with the ``tail_bytes`` bytes that follow it.
 
-        Most of them are short. Those are taken here, because a call takes longer.
+        Short strings, as most are, are read inline to save a call.
         """
         data, at = self.data, self.at
         found = []
@@ -259,7 +261,7 @@ def _write_number(value: bytes) -> bytes:
 
 
 def read_value(reader: Reader, kind: int | None = None) -> Content:
-    """The value after the number of its type, which may be elsewhere. Raises RdbError.
+    """Read a value, and its type code unless ``kind`` gives it. Raises RdbError.
 
     Collections other than streams may be empty, as old versions of Redis left some.
     """
@@ -283,7 +285,7 @@ _MODULE_BYTES: Final = {3: 4, 4: 8}
 
 
 def skip_module(reader: Reader) -> None:
-    """Go behind what a module has written."""
+    """Skip a module's serialized value."""
     while (part := reader.length()) != _MODULE_END:
         if part == _MODULE_STRING:
             reader.string()
@@ -293,12 +295,12 @@ def skip_module(reader: Reader) -> None:
             reader.length()
 
 
-# Stands before the type if modules of Redis 8.6 or later know something of the key.
+# Precedes the type if modules of Redis 8.6 or later attach metadata to the key.
 ABOUT_KEY: Final = 243
 
 
 def skip_about_key(reader: Reader) -> None:
-    """Go behind what they know."""
+    """Skip the metadata that modules attach to a key."""
     for _ in range(reader.length()):
         reader.take(4)  # whose it is
         skip_module(reader)
@@ -387,7 +389,7 @@ def _expiring_hash_in_strings(reader: Reader) -> ExpiringHashValue:
 
 
 def _expiring_hash_in_listpack(reader: Reader) -> ExpiringHashValue:
-    reader.number(8)  # the earliest deadline
+    reader.number(8)  # the earliest expiry
     words = read_listpack(reader.string())
     return _expiring_hash(zip(words[::3], words[1::3], map(int, words[2::3]), strict=True))
 
@@ -418,7 +420,7 @@ def _by_own_template(reader: Reader, *, is_packed: bool) -> HashValue:
 
 
 def _by_shared_template(reader: Reader, *, is_packed: bool) -> HashValue:
-    """Only files have these: see ``Reader.templates``."""
+    """Read a hash that uses a shared template. Only files have these: ``RdbReader.templates``."""
     if is_packed:
         number, *values = read_listpack(reader.string())
         return _by_template(reader.templates[int(number)], values)
@@ -440,7 +442,7 @@ _SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
 
 
 def _old_sorted_set(reader: Reader) -> SortedSetValue:
-    """With scores as text."""
+    """Read a sorted set whose scores are text."""
     words = []
     for _ in range(reader.length()):
         words.append(reader.string())
@@ -505,7 +507,7 @@ def _stream(reader: Reader, version: int) -> StreamValue:
 
 
 def _drop_producers(reader: Reader) -> None:
-    """Go behind what lets Redis 8.6 know a write that is repeated."""
+    """Skip the state with which Redis 8.6 detects repeated XADDs (IDMP)."""
     reader.length()  # how long it remembers them
     reader.length()  # how many
     producers_count = reader.length()
@@ -523,7 +525,7 @@ def _drop_producers(reader: Reader) -> None:
 
 
 def _estimate(ids: Sequence[StreamId], last_id: StreamId, group: Group) -> int | None:
-    """How many entries a group has read, as far as Redis 7 knows it of one that Redis 6 has kept."""
+    """Estimate a group's entries-read, as Redis 7 does for a stream saved by Redis 6."""
     if not ids or group.last_id == last_id:
         return len(ids)
     return int(group.last_id == ids[0]) if group.last_id <= ids[0] else None
@@ -546,13 +548,13 @@ def _stream_entries(first_id: StreamId, elements: Iterator[bytes]) -> Iterator[S
     number()
     for _ in range(count):
         flags = number()
-        # Each half is counted from that of the first id, and may go round.
+        # Each half is a delta from that of the first id, and may wrap around.
         time, sequence = (first_id >> 64) + number() & _HALF, first_id + number() & _HALF
         if flags & _SAME_FIELDS:
             its_words = [*chain.from_iterable(zip(fields, words(len(fields)), strict=True))]
         else:
             its_words = words(2 * number())
-        number()  # how many elements these were, for a way back
+        number()  # the element count, for backward traversal
         if not its_words:
             raise ValueError
         if not flags & _DELETED:
@@ -562,7 +564,7 @@ def _stream_entries(first_id: StreamId, elements: Iterator[bytes]) -> Iterator[S
 
 
 def _count(number: int) -> int:
-    """A count that goes on, as every node then adds to it. Raises ValueError if it is too high."""
+    """Return a counter that nodes will increment. Raises ValueError if it could overflow."""
     if number > _COUNT_MAX:
         raise ValueError
     return number
@@ -664,7 +666,7 @@ def write_value(value: Content) -> bytes:
             return b"\x13" + b"".join(_stream_parts(value))
 
 
-_JOINED: Final = 10_000  # Python serves no other thread while it joins
+_JOINED: Final = 10_000  # a join holds the GIL
 
 
 def _write_strings(count: int, strings: Iterable[bytes]) -> bytes:

@@ -1,4 +1,4 @@
-"""XDELEX, XACKDEL and XNACK: delete stream entries with regard to consumer groups, or release them."""
+"""XDELEX, XACKDEL and XNACK: delete stream entries, respecting groups, or release them."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def _delete(
 
 
 def _results(numbers: Sequence[int], first: dict[int, int], kept: Collection[int] = ()) -> Reply:
-    """The result for each id. Those in ``first`` hold only for the first time that the id is named."""
+    """The result for each id. A result in ``first`` applies only to an id's first occurrence."""
     return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in numbers]
 
 

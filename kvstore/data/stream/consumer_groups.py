@@ -1,4 +1,4 @@
-"""The consumer groups of a stream, as rows of one ``BlockMap``.
+"""The consumer groups of a stream, stored as rows of one ``BlockMap``.
 
     g, name of a group              its number, the last id that it was given, how many it has read
     c, group, name of a consumer    its number, when it was seen
@@ -7,17 +7,21 @@
     o, consumer, id                 the same entry, among those of its consumer
     t, group, time, sequence        the id of the same entry, in the order of deliveries
 
-The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A group
-gets it with its first CLAIM or XNACK, so other groups do not pay for it. From then on its ``g`` row also
-has the last sequence number, and each ``p`` row its own. An entry that XNACK has released belongs to
+The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A
+group
+gets it with its first CLAIM or XNACK, so other groups do not pay for it. From then on its ``g`` row
+also
+has the last sequence number, and each ``p`` row its own. An entry that XNACK has released belongs
+to
 NO_CONSUMER, and was delivered at time 0.
 
-Groups and consumers are numbered, as a million pending entries name them. How many there are of
-anything follows from ranks, so nothing is counted. ``kvstore/data/stream/group_commands.py`` has the commands.
+Groups and consumers have numbers, because a million pending entries may refer to them. All counts
+follow from ranks, so no counters are stored. ``kvstore/data/stream/group_commands.py`` has the
+commands.
 
-Commands deal in Unix time, as Redis does. The rows have cluster time, so setting a clock makes nobody
-idle. A row says itself which of both it has: below level 7 all have Unix time, and keep it until the
-consumer or the entry gets a new one.
+Commands use Unix time, as Redis does. The rows store cluster time, so that setting a clock makes
+nobody idle. Each row shows which of the two it has: below level 7 all have Unix time, and keep it
+until the consumer or the entry gets a new time.
 """
 
 from __future__ import annotations
@@ -53,11 +57,11 @@ class Consumer(NamedTuple):
 
     name: bytes
     number: int
-    seen_ms: int  # Unix time, as in ``Pending``
+    seen_ms: int  # Unix time, as in ``PendingEntry``
 
 
 class Pending(NamedTuple):
-    """An entry that was delivered, and that nobody has acknowledged."""
+    """An entry of the pending entries list (PEL): delivered, but not acknowledged."""
 
     id: int
     consumer: int  # its number
@@ -78,7 +82,7 @@ class Group:
     sequence: int | None = None  # of the last delivery; None: the group has no idle index
 
     def save(self) -> None:
-        """Keep ``last_id``, ``read_count`` and ``sequence``."""
+        """Store ``last_id``, ``read_count`` and ``sequence``."""
         count = 0 if self.read_count is None else self.read_count + 1
         value = pack_int(self.number) + pack_id(self.last_id) + pack_int(count)
         if self.sequence is not None:
@@ -99,7 +103,7 @@ class Group:
     # ---- Consumers -----------------------------------------------------------------------------
 
     def consumers(self) -> Iterator[Consumer]:
-        """All of them by name."""
+        """The group's consumers, sorted by name."""
         prefix = _CONSUMER + pack_int(self.number)
         for name, value in self.rows.pairs(*_range(_CONSUMER, self.number)):
             yield self._consumer(name[len(prefix) :], value)
@@ -121,16 +125,16 @@ class Group:
         return self.rows.get(_NUMBER + pack_int(consumer)) or b""
 
     def see(self, name: bytes, seen_ms: int) -> tuple[int, bool]:
-        """The number of a consumer that was there then, and whether it is new."""
+        """Set a consumer's seen time, creating it if needed. Returns (its number, whether it is new)."""
         known = self.consumer(name)
         number = known.number if known else _new_number(self.rows, name)
         self.rows.put(self._consumer_row(name), pack_int(number) + self._pack_time(seen_ms))
         return number, known is None
 
     def remove_consumer(self, consumer: Consumer) -> int:
-        """Remove a consumer and its pending entries; how many those were."""
+        """Remove a consumer and its pending entries; returns their count."""
         count = self.owned_count(consumer.number)
-        # Ranges go block by block. That leaves other blocks than before, so it needs a level.
+        # Deleting ranges yields a different block layout than older versions', so it needs a level.
         if self.moment.level < STREAM_CLAIMS_LEVEL:
             self.acknowledge([pending.id for pending in self.owned(consumer.number)])
         elif count == self.pending_count:
@@ -155,12 +159,12 @@ class Group:
     # ---- Pending entries -----------------------------------------------------------------------
 
     def pending(self, first: int = 0, last: int = ID_MAX) -> Iterator[Pending]:
-        """The pending entries from one id to another."""
+        """The pending entries with ids in [first, last]."""
         for number, value in self._ids(_PENDING + pack_int(self.number), first, last):
             yield self._pending(number, value)
 
     def owned(self, consumer: int, first: int = 0, last: int = ID_MAX) -> Iterator[Pending]:
-        """Those of one consumer."""
+        """One consumer's pending entries with ids in [first, last]."""
         for number, _ in self._ids(_OWNED + pack_int(consumer), first, last):
             pending = self.find(number)
             assert pending is not None, "a consumer owns an entry that is not pending"
@@ -190,7 +194,7 @@ class Group:
         return None if value is None else self._pending(number, value)
 
     def find_all(self, numbers: Iterable[int]) -> list[Pending]:
-        """Those of these entries that are pending."""
+        """The pending entries among these ids."""
         prefix = _PENDING + pack_int(self.number)
         found = self.rows.get_all([prefix + pack_id(number) for number in numbers])
         return [self._pending(unpack_id(row[len(prefix) :]), value) for row, value in found.items()]
@@ -200,7 +204,7 @@ class Group:
         return Pending(number, consumer, self._unix_ms(time), deliveries)
 
     def deliver(self, delivered: Sequence[Pending], former: Iterable[Pending]) -> None:
-        """Keep these as pending. ``former`` has all of them that were pending already."""
+        """Store ``delivered`` as pending. ``former`` has those that were pending already."""
         owners = {pending.id: pending.consumer for pending in delivered}
         self.rows.remove_all(
             [_owned_row(old) for old in former if owners.get(old.id, old.consumer) != old.consumer]
@@ -226,7 +230,7 @@ class Group:
         self.save()
 
     def acknowledge(self, numbers: Iterable[int]) -> int:
-        """Forget these pending entries; how many there were."""
+        """Remove entries from the PEL; returns how many were pending."""
         prefix = _PENDING + pack_int(self.number)
         found = self.rows.take_all([prefix + pack_id(number) for number in numbers])
         self.rows.remove_all(
@@ -260,7 +264,7 @@ class Group:
             yield unpack_id(name), self._unix_ms(time)
 
     def stop_offering(self, numbers: Iterable[int]) -> None:
-        """Take pending entries out of the idle index, because the stream has them no longer."""
+        """Take pending entries out of the idle index, because they were deleted from the stream."""
         self._unindex(self.rows.get_all(map(self._pending_row, numbers)).values())
 
     def _unindex(self, values: Iterable[bytes]) -> None:
@@ -305,7 +309,7 @@ def find_group(stream: Stream, name: bytes) -> Group | None:
 
 
 def all_groups(stream: Stream) -> list[Group]:
-    """All of them by name."""
+    """The stream's groups, sorted by name."""
     pairs = stream.groups.pairs(_GROUP, _after(_GROUP))
     return [_group(stream, name[len(_GROUP) :], value) for name, value in pairs]
 
@@ -318,7 +322,7 @@ def _group(stream: Stream, name: bytes, value: bytes) -> Group:
 
 
 def _new_number(rows: BlockMap, name: bytes) -> int:
-    """The next number, which is that of ``name`` from now on."""
+    """Allocate the next group or consumer number for ``name``."""
     end = rows.rank(_after(_NUMBER))
     ((last, _),) = rows.slice(end - 1, end) or [(b"", b"")]
     number = 1 + (unpack_ints(last[len(_NUMBER) :])[0] if last.startswith(_NUMBER) else 0)
@@ -330,7 +334,7 @@ def _new_number(rows: BlockMap, name: bytes) -> int:
 
 
 class EntryCounts:
-    """How many entries there ever were up to an id, as far as Redis knows it.
+    """Computes a group's entries-read and lag, as far as Redis could know them.
 
     XDEL leaves gaps in the numbers of entries, and only the last gap is remembered.
     """
@@ -349,7 +353,7 @@ class EntryCounts:
         return first[0] if first else None
 
     def _up_to(self, number: int) -> int | None:
-        """None: unknown."""
+        """How many entries were ever added up to this id; None: unknown."""
         if not self._added:
             return 0
         last_id = self._stream.last_id
@@ -360,7 +364,7 @@ class EntryCounts:
         return self._stream.gone_count + (number == self._first_id)
 
     def advance(self, group: Group, number: int) -> None:
-        """The group is given the next entry."""
+        """Advance the group past the next entry."""
         if group.read_count is not None and number > self._gap_id:
             group.read_count += 1
         elif self._added:

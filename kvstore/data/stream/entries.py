@@ -2,8 +2,9 @@
 
     FF id FE layout FE value FE value ...           stands in a block, in the order of ids
 
-Most entries have the same field names as others. So a stream keeps the names of a few *layouts*, and an
-entry says which one it has. The layout of any other entry is empty, and names and values take turns.
+Most entries have the same field names as others. So a stream stores a few *layouts*, lists of field
+names, and an entry refers to one. Any other entry has an empty layout, and alternates names and
+values.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from kvstore.data.engine.blocks import ELEMENT, Blocks
 from kvstore.data.engine.collection import ESCAPE, escape, unescape
 from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
 
-Entry = tuple[int, list[bytes]]  # its id; names and values in turns
+Entry = tuple[int, list[bytes]]  # its id; alternating names and values
 
 
 class Entries(BlockMap):
-    """Entries by their ids. New ones come at the end."""
+    """A stream's entries, by id. New entries are appended."""
 
     _fill_factor = FILL_FACTOR
 
@@ -47,7 +48,7 @@ class Entries(BlockMap):
         self._last_id = number
 
     def _last(self) -> tuple[int, bytes]:
-        """The last block, and where it is."""
+        """The index and the bytes of the last block."""
         at = 0 if self._directory is None else len(self._directory.keys) - 1
         return at, self._block(at)
 
@@ -62,7 +63,7 @@ class Entries(BlockMap):
         return self._last_id
 
     def between(self, first: int, last: int, *, latest_first: bool = False) -> Iterator[Entry]:
-        """The entries from one id to another. Change nothing until you have them."""
+        """The entries with ids in [first, last]. Do not change the stream while iterating."""
         layouts = [
             [*map(unescape, layout.split(VALUE))] for layout in self.layouts.split(ELEMENT)[1:]
         ]
@@ -88,7 +89,7 @@ class Entries(BlockMap):
         return self.rank(pack_id(number))
 
     def discard(self, numbers: Iterable[int]) -> list[int]:
-        """Remove entries; the ids of those that were there."""
+        """Remove entries; returns the ids of those that existed."""
         self._last_id = 0
         return [*map(unpack_id, self.take_all(map(pack_id, numbers)))]
 
@@ -102,9 +103,9 @@ class Entries(BlockMap):
 
 
 def _layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
-    """The number of the layout with these names, as one byte, and all layouts.
+    """Find or add the layout for these names. Returns its one-byte number, and all layouts.
 
-    The number is empty if there is no room for the layout.
+    The number is empty if the layout does not fit.
     """
     if sum(map(len, names)) > LAYOUTS_BYTES_MAX:
         return b"", layouts

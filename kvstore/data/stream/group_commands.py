@@ -1,4 +1,4 @@
-"""The commands on the consumer groups of streams."""
+"""Consumer group commands: XGROUP, XREADGROUP, XACK, XPENDING, XCLAIM and XAUTOCLAIM."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ _XGROUP_HELP: Final = (
 
 @dataclass(slots=True)
 class XgroupOptions:
-    """What XGROUP CREATE and SETID set, and the subcommand of all others."""
+    """The subcommand of XGROUP, and the options of CREATE and SETID."""
 
     subcommand: bytes
     last_id: int | None = None  # None: that of the stream
@@ -218,7 +218,7 @@ _CHANGES: Final[Mapping[bytes, Callable[[Stream, Group, Argv, XgroupOptions], Re
 
 
 def _see(stream: Stream, group: Group, name: bytes) -> tuple[int, str]:
-    """The number of a consumer that does something now, and the event if it is new."""
+    """Mark a consumer as seen now. Returns its number, and the keyspace event if it is new."""
     number, is_new = group.see(name, stream.now_ms)
     return number, "xgroup-createconsumer" if is_new else ""
 
@@ -278,7 +278,7 @@ def xreadgroup(keys: Keyspace, options: ReadOptions) -> Reply:
 
 
 def _read_new(stream: Stream, group: Group, options: ReadOptions, entries: Iterable[Entry]) -> None:
-    """Give new entries to a consumer."""
+    """Deliver new entries to a consumer."""
     consumer, event = _see(stream, group, options.consumer)
     counts = EntryCounts(stream)
     numbers = [number for number, _ in entries]
@@ -424,7 +424,7 @@ def _summary(group: Group) -> list[Reply]:
 
 # ---- Claiming ----------------------------------------------------------------------------------
 
-# XAUTOCLAIM takes so many entries without COUNT, and looks at so many for each that it may take.
+# XAUTOCLAIM's default COUNT, and how many entries it examines for each that it may claim.
 _CLAIMED_MAX: Final = 100
 _LOOKED_AT: Final = 10
 _COUNT_MAX: Final = INT64_MAX // 16
@@ -432,7 +432,7 @@ _COUNT_MAX: Final = INT64_MAX // 16
 
 @dataclass(slots=True)
 class ClaimOptions:
-    """Which pending entries a consumer takes over, and what is noted of them."""
+    """The options of XCLAIM and XAUTOCLAIM."""
 
     idle_ms_min: int
     delivered_ms: int | None = None  # TIME
@@ -474,7 +474,7 @@ def _parse_claim_int(what: str, text: bytes, command: str = "XCLAIM") -> int:
 
 
 def _parse_claim_option(argv: Argv, at: int, options: ClaimOptions) -> int:
-    """Take over the option that begins there; how many words it has. Raises BadRequestError."""
+    """Parse the option at ``at`` into ``options``; returns its length. Raises BadRequestError."""
     option, values = argv[at].upper(), argv[at + 1 : at + 2]
     if option == b"FORCE":
         options.is_forced = True
@@ -519,7 +519,7 @@ def xclaim(
 
 
 class _Claim:
-    """Pending entries that are about to have another consumer."""
+    """Collects the pending entries that XCLAIM or XAUTOCLAIM moves to another consumer."""
 
     def __init__(self, stream: Stream, group: Group, options: ClaimOptions) -> None:
         self.is_change = False
@@ -545,7 +545,7 @@ class _Claim:
             self._taken.append((pending, entry))
 
     def take(self, name: bytes) -> list[Reply]:
-        """Give the entries to this consumer; what XCLAIM answers."""
+        """Assign the collected entries to this consumer; returns XCLAIM's reply."""
         options, event = self._options, ""
         if self._taken:
             consumer, event = _see(self._stream, self._group, name)

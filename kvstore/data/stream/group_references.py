@@ -1,7 +1,9 @@
-"""What deleting a stream entry does about the consumer groups that still refer to it.
+"""The policies for deleting stream entries that consumer groups still refer to.
 
-A group refers to an entry that is pending there, or that it has not read yet. The policies are Redis':
-KEEPREF deletes the entry and leaves it pending, DELREF removes it from all groups too, and ACKED deletes
+A group refers to an entry that is pending there, or that it has not read yet. The policies are
+Redis':
+KEEPREF deletes the entry and leaves it pending, DELREF removes it from all groups too, and ACKED
+deletes
 it only if no group refers to it.
 """
 
@@ -29,7 +31,7 @@ class References:
         self._read_id = min((group.last_id for group in self._groups), default=ID_MAX)
 
     def among(self, numbers: Sequence[int]) -> set[int]:
-        """Those of these ids to which a group refers."""
+        """The ids among these that some group refers to."""
         pending = {each.id for group in self._groups for each in group.find_all(numbers)}
         return pending.union(number for number in numbers if number > self._read_id)
 

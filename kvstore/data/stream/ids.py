@@ -34,11 +34,11 @@ def format_id(number: int) -> bytes:
     return b"%d-%d" % (number >> _PART_BITS, number & _PART_MAX)
 
 
-# ---- What clients write ------------------------------------------------------------------------
+# ---- Parsing ------------------------------------------------------------------------
 
 
 def parse_id(text: bytes, missing: int = 0) -> int:
-    """An id; ``missing`` is the number for one that is a time alone. Raises BadRequestError."""
+    """Parse an id; ``missing`` is the default sequence number. Raises BadRequestError."""
     if len(text) > _TEXT_BYTES_MAX:
         raise _invalid_id()
     time, dash, number = text.partition(b"-")
@@ -46,7 +46,7 @@ def parse_id(text: bytes, missing: int = 0) -> int:
 
 
 def parse_id_or_end(text: bytes, missing: int = 0) -> int:
-    """The same, or ``-`` or ``+`` for the lowest or the highest id."""
+    """Like ``parse_id``, and accept ``-`` and ``+`` for the lowest and the highest id."""
     if text in {b"-", b"+"}:
         return 0 if text == b"-" else ID_MAX
     return parse_id(text, missing)
@@ -84,7 +84,7 @@ def _parse_end(text: bytes) -> int:
 
 
 def _parse_bound(text: bytes, missing: int) -> tuple[int, bool]:
-    """An id, and whether it is outside of the range itself."""
+    """Parse a range bound into its id, and whether it is exclusive."""
     if text.startswith(b"(") and len(text) > 1:
         return parse_id(text[1:], missing), True
     return parse_id_or_end(text, missing), False
@@ -94,7 +94,7 @@ def _parse_bound(text: bytes, missing: int) -> tuple[int, bool]:
 
 
 def pack_id(number: int) -> bytes:
-    """A few bytes that are in the order of the ids."""
+    """Encode an id compactly, preserving its order."""
     return pack_int(number >> _PART_BITS) + pack_int(number & _PART_MAX)
 
 
@@ -105,13 +105,13 @@ def unpack_id(name: bytes) -> int:
 
 @lru_cache(maxsize=1000)  # most rows of a command have a group, a consumer and a time in common
 def pack_int(number: int) -> bytes:
-    """The length of an integer from 0 on, and its bytes."""
+    """Encode a non-negative integer as a length byte and its big-endian bytes."""
     length = (number.bit_length() + 7) // 8
     return b"%c%b" % (length, number.to_bytes(length))
 
 
 def unpack_ints(data: bytes) -> list[int]:
-    """The integers that ``pack_int`` has made these bytes of."""
+    """Decode a sequence of integers that ``pack_int`` has encoded."""
     found, at = [], 0
     while at < len(data):
         end = at + 1 + data[at]

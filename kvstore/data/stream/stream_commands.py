@@ -1,4 +1,4 @@
-"""The commands on streams, but for those on their consumer groups."""
+"""Stream commands, except those on consumer groups."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def as_reply(entries: Iterable[Entry]) -> list[Reply]:
 
 @dataclass(slots=True)
 class Trimming:
-    """Which of the oldest entries have to go."""
+    """The trimming options of XADD and XTRIM."""
 
     count_max: int | None = None  # MAXLEN: all but so many
     first_id: int | None = None  # MINID: all before this one
@@ -73,11 +73,11 @@ class Trimming:
 
 @dataclass(slots=True)
 class XaddOptions:
-    """What XADD says before the fields."""
+    """The options of XADD, which precede the fields."""
 
     trimming: Trimming
     only_if_exists: bool = False  # NOMKSTREAM
-    id_at: int = 2  # where the id stands
+    id_at: int = 2  # the id's index in argv
 
 
 _WITHOUT_OPTIONS: Final = XaddOptions(Trimming())
@@ -158,7 +158,7 @@ def _new_id(stream: Stream, text: bytes) -> int:
 
 
 def _parse_trimming(argv: Argv, at: int, trimming: Trimming) -> int:
-    """Take over an option that begins there; how many words it has. Raises BadRequestError."""
+    """Parse a trim option at ``at``; returns its length, or 0. Raises BadRequestError."""
     option = argv[at].upper()
     if option in POLICIES and trimming.policy is None:
         trimming.policy = option
@@ -197,7 +197,7 @@ def _check_trimming(trimming: Trimming) -> None:
 
 
 def _trim(keys: Keyspace, stream: Stream, trimming: Trimming) -> int:
-    """Remove the oldest entries; how many."""
+    """Remove the oldest entries; returns how many."""
     entries = stream.entries
     if trimming.first_id is not None:
         count = entries.count_before(trimming.first_id)
@@ -228,7 +228,7 @@ def _trim_with_policy(stream: Stream, trimming: Trimming, count: int) -> list[in
 
 
 def _in_whole_nodes(stream: Stream, count: int) -> int:
-    """So many entries or less, so that most commands have nothing to trim."""
+    """Round an approximate trim down to whole nodes, so that most commands trim nothing."""
     entries = stream.entries
     if count == len(entries) or entries.are_long:
         return count
@@ -315,7 +315,7 @@ def xrange(keys: Keyspace, argv: Argv) -> Reply:
 
 
 def _groups(entries: Iterator[Entry], count_max: int) -> Iterator[Reply]:
-    """The entries for each part of a reply. The last one may be empty."""
+    """The entries in reply chunks. The last chunk may be empty."""
     while len(group := as_reply(islice(entries, count_max))) == count_max:
         yield group
     yield group
@@ -323,7 +323,7 @@ def _groups(entries: Iterator[Entry], count_max: int) -> Iterator[Reply]:
 
 @dataclass(slots=True)
 class ReadOptions:
-    """What XREAD and XREADGROUP say before the streams, and those with an id for each."""
+    """The options of XREAD and XREADGROUP, and their streams with an id each."""
 
     count: int | None = None
     group: bytes | None = None
@@ -443,7 +443,7 @@ def id_before(stream: Stream, text: bytes) -> int:
 
 @dataclass(slots=True)
 class XsetidOptions:
-    """What XSETID sets. None: nothing."""
+    """The arguments of XSETID. None: not given."""
 
     last_id: int
     added_count: int | None = None

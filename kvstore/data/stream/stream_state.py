@@ -33,15 +33,15 @@ class Stream:
     """A stream, while a command works on it."""
 
     def __init__(self, keys: Keyspace, key: bytes, parts: Sequence[bytes] | None = None) -> None:
-        """What a key holds, or ``parts``. It may be an empty one. Raises WrongTypeError."""
+        """Open the stream at ``key``, or in ``parts``. It may not exist. Raises WrongTypeError."""
         header, entries, groups = keys.parts(key, STREAM) if parts is None else parts
         self.exists = bool(header)
         fixed = _HEADER.unpack_from(header) if header else (b"", b"", b"", b"")
         self.entries = Entries(keys.blocks, entries, header[_HEADER.size :])
-        # The last one that was ever given. In the header it is 0 if the last entry has it.
+        # The last id ever assigned. In the header it is 0 if the last entry has it.
         self.last_id = int.from_bytes(fixed[1]) or self.entries.last_id()
         self.last_deleted_id = int.from_bytes(fixed[2])  # the highest that XDEL has removed
-        # How many entries there were that are there no longer.
+        # How many entries were deleted or trimmed.
         self.gone_count = int.from_bytes(fixed[3], signed=True)
         self.groups = BlockMap(keys.blocks, groups)
         self.now_ms = keys.moment.unix_ms
@@ -50,7 +50,7 @@ class Stream:
 
     @property
     def parts(self) -> tuple[bytes, bytes, bytes]:
-        """What the value has to hold now."""
+        """The parts to store for the stream."""
         last_id = 0 if self.last_id == self.entries.last_id() else self.last_id
         ids = last_id.to_bytes(_ID_BYTES), self.last_deleted_id.to_bytes(_ID_BYTES)
         gone_count = self.gone_count.to_bytes(_COUNT_BYTES, signed=True)
@@ -58,8 +58,8 @@ class Stream:
         return header, self.entries.part, self.groups.part
 
     def save(self, event: str) -> None:
-        """Keep what has changed."""
-        # As in Redis, those who watch a stream wait for its entries. Consumers may go on.
+        """Store the stream's changes."""
+        # As in Redis, only changes of entries touch a WATCH. Consumer activity does not.
         keeps_version = event not in _ENTRY_EVENTS
         self._keys.update(self._key, STREAM, self.parts, event, keeps_version=keeps_version)
 

@@ -1,4 +1,4 @@
-"""XINFO: what is known of a stream, its consumer groups and their consumers."""
+"""XINFO: describes a stream, its consumer groups and their consumers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands on places. They are members of a sorted set, and their scores are geohashes."""
+"""Geospatial commands. Points are members of a sorted set, with geohashes as scores."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _UNITS_M: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 
 
 def _parse_unit(word: bytes) -> float:
-    """How many metres it has."""
+    """The length of a unit in metres."""
     unit_m = _UNITS_M.get(word.upper())
     if unit_m is None:
         raise BadRequestError("unsupported unit provided. please use M, KM, FT, MI")
@@ -65,8 +65,8 @@ class Search(NamedTuple):
     area: Area | None = None
     unit_m: float = 1.0  # of the distances in the result
     order: bytes = b""  # ASC or DESC
-    limit: int | None = None  # of places
-    is_any: bool = False  # whether any places will do, and not only the nearest
+    limit: int | None = None  # COUNT
+    is_any: bool = False  # whether any points will do, and not only the nearest
     fields: frozenset[bytes] = frozenset()  # _FIELDS that the reply has
     target: bytes | None = None  # the key that gets the result
     stores_distances: bool = False
@@ -105,7 +105,7 @@ def _take(rest: Iterator[bytes], count: int) -> list[bytes]:
 
 
 def _with_option(search: Search, word: bytes, rest: Iterator[bytes]) -> Search:
-    """With an option that all of these commands have."""
+    """Apply an option that all search commands share."""
     if word in _FIELDS:
         return search._replace(fields=search.fields | {word})
     match word:
@@ -133,7 +133,7 @@ def _require_limit(search: Search) -> None:
         raise BadRequestError("the ANY argument requires COUNT argument")
 
 
-# How many words follow an option of GEORADIUS.
+# How many arguments follow an option of GEORADIUS.
 _WIDTHS: Final = {b"COUNT": 1, b"STORE": 1, b"STOREDIST": 1}
 _STORES: Final = (b"STORE", b"STOREDIST")
 
@@ -147,7 +147,7 @@ def _radius_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
 
 
 def parse_georadius(argv: Argv) -> Search:
-    """The arguments of GEORADIUS or one of its kin. Raises BadRequestError."""
+    """The arguments of GEORADIUS, GEORADIUSBYMEMBER and their _RO forms. Raises BadRequestError."""
     if _is_by_member(argv):
         search = Search(argv[1], argv[2]).with_circle(*argv[3:5])
     else:
@@ -203,7 +203,7 @@ def parse_geosearch(argv: Argv) -> Search:
     return search
 
 
-# ---- Places --------------------------------------------------------------------------------------
+# ---- Points --------------------------------------------------------------------------------------
 
 
 class Degrees(Double):
@@ -273,8 +273,8 @@ def geodist(keys: Keyspace, key: bytes, names: Argv, unit_m: float) -> Reply:
 
 # ---- Searches ------------------------------------------------------------------------------------
 
-# Places are read in such steps: with ANY few of them may do. A cell that has more is divided first, as
-# most of them may lie outside.
+# Points are read in pages of this size, because with ANY a few may do. A cell that has more is
+# subdivided first, as most of them may lie outside.
 _PAGE_PLACES: Final = 200
 
 
@@ -286,7 +286,7 @@ class _Found(NamedTuple):
 
 
 def _ranks(members: SortedSet, cell: Cell, bounds: Bounds | None) -> Iterator[tuple[int, int]]:
-    """From which to before which ranks a cell has places that may be within these bounds."""
+    """The rank ranges of a cell's points that may be within the bounds."""
     start, stop = map(members.count_below, cell.scores)
     if stop - start <= _PAGE_PLACES:
         yield start, stop

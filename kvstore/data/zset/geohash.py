@@ -1,8 +1,8 @@
-"""Places on the earth as numbers.
+"""Geohashes: points on the earth as numbers.
 
-Longitude and latitude are halved again and again: a bit says in which half a place is. The bits of
-both, taken in turns, make a *geohash* of 52 bits. Places with the same first bits share a cell, so a
-search looks through the cells around its centre. All of it is as in Redis.
+Longitude and latitude are bisected repeatedly: each bit says which half has the point. Their bits,
+interleaved, make a *geohash* of 52 bits. Points with the same prefix share a cell, so a search
+scans the cells around its centre. All of it is as in Redis.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ LONGITUDE_MAX: Final = 180.0
 LATITUDE_MAX: Final = 85.05112878  # of the maps on the web, which leave out the poles
 _POLE: Final = 90.0
 
-_STEPS: Final = 26  # halvings of each
+_STEPS: Final = 26  # bisections of each axis
 _EARTH_RADIUS_M: Final = 6372797.560856
 _EARTH_HALF_M: Final = 20037726.37  # around
 _RADIAN: Final = 0.017453292519943295
@@ -27,21 +27,21 @@ _LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
 
 
 class Place(NamedTuple):
-    """In degrees."""
+    """A longitude and a latitude, in degrees."""
 
     longitude: float
     latitude: float
 
 
 class Area(NamedTuple):
-    """What a search covers."""
+    """The circle or box that a search covers."""
 
     half_width_m: float  # or the radius, twice
     half_height_m: float
     is_circle: bool
 
     def distance_m(self, center: Place, place: Place) -> float | None:
-        """How far a place is from the centre; None if it is outside."""
+        """A point's distance from the centre; None if it is outside the area."""
         north_m = _distance_north_m(center, place)
         if north_m > self.half_height_m * 1.000001:  # much faster than what follows
             return None
@@ -58,17 +58,17 @@ class Area(NamedTuple):
 
 
 def _index(degrees: float, limit: float, steps: int) -> int:
-    """The number of the part that has this place, after so many halvings."""
+    """The index of the interval that has this coordinate, after ``steps`` bisections."""
     return int((degrees + limit) / (2 * limit) * (1 << steps))
 
 
 def _joined(latitude: int, longitude: int) -> int:
-    """The bits of both in turns: read in base 4, binary digits stand two places apart."""
+    """Interleave the bits of both: read in base 4, binary digits are two positions apart."""
     return int(f"{latitude:b}", 4) + 2 * int(f"{longitude:b}", 4)
 
 
 def encode(place: Place) -> int:
-    """The geohash of a place."""
+    """The geohash of a point."""
     latitude = _index(place.latitude, LATITUDE_MAX, _STEPS)
     return _joined(latitude, _index(place.longitude, LONGITUDE_MAX, _STEPS))
 
@@ -81,19 +81,18 @@ def decode(score: float) -> Place:
 
 
 def _edge(index: int, limit: float, steps: int) -> float:
-    """Where a part begins."""
     return -limit + index / (1 << steps) * (2 * limit)
 
 
 def _middle(index: int, limit: float) -> float:
-    # As _edge(index) and _edge(index + 1) would have it, but faster: a search decodes many places.
+    # Equivalent to two calls of _interval_start, but faster: a search decodes many points.
     size, width = 1 << _STEPS, 2 * limit
     edges = (index / size * width - limit) + ((index + 1) / size * width - limit)
     return min(edges / 2, limit)
 
 
 def as_text(place: Place) -> str:
-    """The usual geohash of 11 letters, up to the poles. The last one says nothing."""
+    """The standard 11-character geohash, with latitudes up to the poles. The last is always 0."""
     latitude = _index(place.latitude, _POLE, _STEPS)
     bits = _joined(latitude, _index(place.longitude, LONGITUDE_MAX, _STEPS))
     return "".join(_LETTERS[bits >> shift & 31] for shift in range(47, 0, -5)) + "0"
@@ -107,7 +106,7 @@ def _distance_north_m(one: Place, other: Place) -> float:
 
 
 def distance(one: Place, other: Place) -> float:
-    """In metres, on a sphere: the haversine formula."""
+    """The distance between two points in metres, by the haversine formula."""
     beside = sine((other.longitude * _RADIAN - one.longitude * _RADIAN) / 2)
     if not beside:
         return _distance_north_m(one, other)
@@ -124,9 +123,9 @@ _AROUND: Final = ((0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1
 
 
 class _Axis(NamedTuple):
-    """The parts of longitude or latitude, and those between which an area lies."""
+    """The intervals of longitude or latitude, and the extent of a search area along them."""
 
-    number: int  # of the part that has the centre
+    number: int  # of the interval that has the centre
     limit: float
     steps: int
     low: float
@@ -136,7 +135,7 @@ class _Axis(NamedTuple):
         return self._replace(number=self.number // 2, steps=self.steps - 1)
 
     def neighbour(self, step: int) -> int:
-        """The other end comes after the last part."""
+        """The index of a neighbouring interval, wrapping around at the ends."""
         return (self.number + step) % (1 << self.steps) if step else self.number
 
     def edge(self, index: int) -> float:
@@ -144,7 +143,7 @@ class _Axis(NamedTuple):
 
     @property
     def is_covered(self) -> bool:
-        """Whether the area ends in the neighbours of the centre's part."""
+        """Whether the centre's interval and its neighbours cover the area."""
         first, last = self.neighbour(-1), self.neighbour(1)
         return self.edge(first) <= self.low and self.high <= self.edge(last + 1)
 
@@ -172,7 +171,7 @@ def _cell_steps(center: Place, area: Area) -> int:
 
 
 def _reach(center: Place, area: Area) -> tuple[float, float]:
-    """How many degrees an area reaches to the north and to the east. It is no continent."""
+    """How many degrees an area extends to the north and to the east. The area must not be huge."""
     height = area.half_height_m / _EARTH_RADIUS_M / _RADIAN
     latitude = center.latitude + (height if center.latitude >= 0 else -height)
     return height, area.half_width_m / _EARTH_RADIUS_M / cosine(latitude * _RADIAN) / _RADIAN
@@ -183,7 +182,7 @@ def _axis(degrees: float, limit: float, steps: int, reach: float) -> _Axis:
 
 
 class Bounds(NamedTuple):
-    """The degrees between which an area lies."""
+    """The bounding box of an area, in degrees."""
 
     west: float
     south: float
@@ -192,7 +191,7 @@ class Bounds(NamedTuple):
 
 
 class Cell(NamedTuple):
-    """All places that have the first bits of their geohashes in common."""
+    """A geohash cell: all points whose geohashes share a prefix."""
 
     row: int
     column: int
@@ -230,7 +229,7 @@ class Cell(NamedTuple):
 
 
 def bounds_of(center: Place, area: Area) -> Bounds | None:
-    """None for a large area, and for one that lies across the edge of the map."""
+    """An area's bounding box; None if the area is large, or crosses the edge of the map."""
     if max(area.half_width_m, area.half_height_m) > _LARGE_M:
         return None
     north, east = _reach(center, area)
@@ -242,7 +241,7 @@ def bounds_of(center: Place, area: Area) -> Bounds | None:
 
 
 def cells(center: Place, area: Area) -> list[Cell]:
-    """Where to look for places in an area."""
+    """The cells to scan for the points in an area."""
     steps = _cell_steps(center, area)
     north, east = _reach(center, area) if steps > 1 else (inf, inf)
     rows = _axis(center.latitude, LATITUDE_MAX, steps, north)

@@ -1,6 +1,7 @@
-"""The commands on the members of sorted sets.
+"""Sorted set commands on single members.
 
-The commands on ranges are in ``kvstore/data/zset/range_commands.py``, those on several sorted sets in
+The commands on ranges are in ``kvstore/data/zset/range_commands.py``, those on several sorted sets
+in
 ``kvstore/data/zset/union_commands.py``.
 """
 
@@ -101,7 +102,7 @@ def zscan(keys: Keyspace, argv: Argv) -> Reply:
 
 
 class Addition(NamedTuple):
-    """What ZADD, ZINCRBY or GEOADD adds, and its options."""
+    """The pairs and the options of ZADD, ZINCRBY or GEOADD."""
 
     pairs: Sequence[Scored]
     flags: frozenset[bytes] = frozenset()

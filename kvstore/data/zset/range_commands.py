@@ -1,6 +1,6 @@
-"""The commands on ranges of sorted sets: by rank, by score, by name.
+"""Sorted set commands on ranges: by rank, by score, by name.
 
-Whatever a range is given by, it comes to two ranks. So all ranges cost the same.
+Every kind of range is resolved to two ranks, so all ranges cost the same.
 """
 
 from __future__ import annotations
@@ -23,8 +23,7 @@ commands: Final = Commands("sorted-set", level=6)
 
 # The rank where a range begins or ends in a sorted set.
 Bound = Callable[[SortedSet], int]
-# Reads one from a request. The second argument is whether the range ends there. Raises
-# BadRequestError.
+# Parses a bound. The second argument is whether it is the range's end. Raises BadRequestError.
 BoundParser = Callable[[bytes, bool], Bound]
 
 
@@ -39,7 +38,7 @@ def _rank_bound(text: bytes, is_end: bool) -> Bound:
 
 
 def _reversed_rank_bound(text: bytes, is_end: bool) -> Bound:
-    """The same for ranks that count from the highest score."""
+    """Like ``_rank_bound``, for ranks that count from the highest score."""
     rank = _rank_bound(text, not is_end)
     return lambda members: len(members) - rank(members)
 
@@ -69,7 +68,7 @@ def _name_bound(text: bytes, is_end: bool) -> Bound:
 
 
 class Range(NamedTuple):
-    """A range, and which part of it is asked for."""
+    """The parsed range and options of ZRANGE and its variants."""
 
     start: Bound
     stop: Bound
@@ -89,7 +88,7 @@ class Range(NamedTuple):
 
 
 def _members_at(members: SortedSet, ranks: range) -> list[Scored]:
-    """Those with these ranks, which follow each other."""
+    """The members with these consecutive ranks."""
     if not ranks:
         return []
     if ranks.step > 0:
@@ -102,7 +101,7 @@ _BOUNDS: Final[Mapping[bytes, BoundParser]] = {
     b"BYSCORE": _score_bound,
     b"BYLEX": _name_bound,
 }
-# What the names of the older commands say: by what a range is given, and whether it is reversed.
+# What the names of the older commands imply: the kind of range, and whether it is reversed.
 _OLDER: Final = {
     b"ZREVRANGE": (b"", True),
     b"ZRANGEBYSCORE": (b"BYSCORE", False),
@@ -207,7 +206,7 @@ _BOUNDS_OF: Final[Mapping[bytes, BoundParser]] = {
 
 
 def parse_bounds(argv: Argv) -> tuple[Bound, Bound]:
-    """Where the range of such a command begins and ends. Raises BadRequestError."""
+    """The bounds of ZCOUNT, ZLEXCOUNT or ZREMRANGEBY*. Raises BadRequestError."""
     bound = _BOUNDS_OF[argv[0].upper()]
     return bound(argv[2], False), bound(argv[3], True)
 

@@ -1,8 +1,8 @@
-"""Sorted sets: members, each with a score.
+"""``SortedSet``: the storage of sorted sets.
 
-The first part of the value has the score of each member. The second one has the same scores and
-members as names, so that it is in the order of scores, and has ranks. There a score is written as
-eight bytes that are in the order of the numbers.
+The value's first part maps each member to its score. The second has score and member together as
+names, so it is in score order and gives the ranks. There a score is encoded as eight bytes that
+sort like the numbers.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Scored = tuple[bytes, float]  # a member and its score
 
 _SCORE_BYTES: Final = 8
 _DOUBLE: Final = struct.Struct(">d")
-_ZERO: Final = _DOUBLE.pack(-0.0)  # as ``_encode`` writes 0
+_ZERO: Final = _DOUBLE.pack(-0.0)  # as ``_encode_score`` writes 0
 _INVERTED: Final = bytes(range(255, -1, -1))  # every bit
 
 
@@ -41,7 +41,7 @@ class SortedSet:
 
     @property
     def parts(self) -> tuple[bytes, bytes]:
-        """What the value has to hold now."""
+        """The parts to store for the sorted set."""
         return self._scores.part, self._order.part
 
     @property
@@ -57,11 +57,11 @@ class SortedSet:
         return None if code is None else _decode(code)
 
     def scores(self, members: Iterable[bytes]) -> dict[bytes, float]:
-        """Those of the members that are there."""
+        """The scores of the members that exist."""
         return {member: _decode(code) for member, code in self._scores.get_all(members).items()}
 
     def put(self, member: bytes, score: float) -> float | None:
-        """Set the score of a member; the former one, or None if the member is new."""
+        """Set a member's score; returns the old one, or None if the member is new."""
         code = _encode(score)
         old_code = self._scores.exchange(member, code)
         if code != old_code:
@@ -71,7 +71,7 @@ class SortedSet:
         return None if old_code is None else _decode(old_code)
 
     def put_all(self, scores: Mapping[bytes, float]) -> tuple[int, int]:
-        """``put`` each of these; how many members are new, and how many have another score now."""
+        """Set all scores; returns how many members are new, and how many changed their score."""
         codes = dict(zip(scores, _encode_all([*scores.values()]), strict=True))
         old = self._scores.exchange_all(codes)
         moved = {member: code for member, code in old.items() if code != codes[member]}
@@ -83,7 +83,7 @@ class SortedSet:
         return len(scores) - len(old), len(moved)
 
     def remove(self, member: bytes) -> bool:
-        """Whether the member was there."""
+        """Remove a member; returns whether it existed."""
         code = self._scores.pop(member)
         if code is None:
             return False
@@ -91,7 +91,7 @@ class SortedSet:
         return True
 
     def remove_all(self, members: Sequence[bytes]) -> int:
-        """``remove`` each of these; how many were there."""
+        """Remove the members; returns how many existed."""
         if len(members) == 1:
             return int(self.remove(members[0]))
         codes = self._scores.take_all(members)
@@ -104,14 +104,14 @@ class SortedSet:
         return [*zip(words[::2], map(_decode, words[1::2]), strict=True)]
 
     def fill(self, pairs: Iterable[Scored]) -> None:
-        """Replace everything by these, each member once. Faster than ``put`` for each."""
+        """Replace the contents with ``pairs``, each member once. Faster than ``put`` for each."""
         scores = dict(pairs)
         codes = _encode_all([*scores.values()])
         self._scores.fill(zip(scores, codes, strict=True))
         self._order.fill(zip(map(add, codes, scores), repeat(b""), strict=False))
 
     def fill_from(self, other: SortedSet, start: int, stop: int) -> None:
-        """Replace everything by the members of another one from one rank to before another."""
+        """Replace the contents with the members of ``other`` that have ranks in [start, stop)."""
         names = other._order.names_between(start, stop)
         members = [name[_SCORE_BYTES:] for name in names]
         codes = [name[:_SCORE_BYTES] for name in names]
@@ -125,7 +125,7 @@ class SortedSet:
         return None if code is None else self._order.rank(code + member)
 
     def slice(self, start: int, stop: int) -> list[Scored]:
-        """The members from one rank to before another, with their scores."""
+        """The members with ranks in [start, stop), with their scores."""
         return _scored(self._order.names_between(start, stop))
 
     def pick(self, ranks: Iterable[int]) -> list[Scored]:
@@ -133,11 +133,11 @@ class SortedSet:
         return _scored([name for name, _ in self._order.pick(ranks)])
 
     def delete(self, start: int, stop: int) -> None:
-        """Remove the members from one rank to before another."""
+        """Remove the members with ranks in [start, stop)."""
         self._take(start, stop)
 
     def take(self, start: int, stop: int) -> list[Scored]:
-        """The same; which members those were."""
+        """Remove and return the members with ranks in [start, stop)."""
         return _scored(self._take(start, stop))
 
     def _take(self, start: int, stop: int) -> list[bytes]:
@@ -156,9 +156,9 @@ class SortedSet:
         return self._order.rank(code.to_bytes(_SCORE_BYTES))
 
     def count_before(self, name: bytes, *, or_equal: bool = False) -> int:
-        """The same for names instead of scores, if those too rise with the ranks.
+        """Like ``count_below``, by name instead of by score.
 
-        They do when all members have the same score.
+        The names must rise with the ranks, as they do when all members have the same score.
         """
         if or_equal:
             name += b"\0"  # the next one in the order of names
@@ -169,7 +169,7 @@ class SortedSet:
             return self._order.rank(_encode(lowest) + name)
         return bisect_left(range(len(self)), name, key=lambda rank: self.pick((rank,))[0][0])
 
-    # ---- In steps ----
+    # ---- Scanning ----
 
     def scan(self, position: int, count: int) -> tuple[list[Scored], int]:
         """See ``BlockMap.scan``. As in Redis, a small sorted set comes in its order."""
@@ -189,30 +189,30 @@ def _opened(keys: Keyspace, parts: Sequence[bytes]) -> SortedSet:
 
 
 def save(keys: Keyspace, key: bytes, members: SortedSet, event: str) -> None:
-    """Keep what a command has changed."""
+    """Store a sorted set that a command has changed."""
     keys.update(key, SORTED_SET, members.parts, event)
 
 
 def store(keys: Keyspace, key: bytes, event: str, pairs: Iterable[Scored]) -> int:
-    """Set a key to these members, as ZUNIONSTORE does; how many there are."""
+    """Replace a key with these members, as ZUNIONSTORE does; returns their count."""
     members = SortedSet(keys.blocks)
     members.fill(pairs)
     return replace(keys, key, event, members)
 
 
 def replace(keys: Keyspace, key: bytes, event: str, members: SortedSet) -> int:
-    """The same with a sorted set that was made for it."""
+    """Replace a key with a newly built sorted set; returns its size."""
     keys.replace(key, SORTED_SET, members.parts, event)
     return len(members)
 
 
 def with_scores(members: Iterable[Scored]) -> Pairs:
-    """As a client gets them."""
+    """The members and scores as a WITHSCORES reply."""
     return Pairs((member, Double(score)) for member, score in members)
 
 
 def _scored(names: Iterable[bytes]) -> list[Scored]:
-    """What stands in the names of the second part."""
+    """Split the names of the order map into members and scores."""
     return [(name[_SCORE_BYTES:], _decode(name[:_SCORE_BYTES])) for name in names]
 
 
@@ -236,7 +236,7 @@ def _encode(score: float) -> bytes:
 
 
 def _encode_all(scores: Sequence[float]) -> list[bytes]:
-    """The same for many. Most often none is less than 0."""
+    """``_encode_score`` for many, with a fast path if none is negative."""
     if not scores or not min(scores) >= 0:
         return [*map(_encode, scores)]
     data = struct.pack(f">{len(scores)}d", *[-(score + 0.0) for score in scores])

@@ -1,8 +1,7 @@
-"""Sines that are the same on every machine.
+"""Deterministic sine, cosine and arcsine: the same bits on every machine.
 
-Those of C differ in the last bit from one library to another. What an entry of the log does must not.
-Additions, multiplications, divisions and square roots of doubles are exact by IEEE 754, so these are
-made of nothing else.
+C libraries differ in the last bit, and the effect of a log entry must not. IEEE 754 fixes the
+results of addition, multiplication, division and square root, so these functions use nothing else.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ def cosine(angle: float) -> float:
 
 
 def _sine(angle: float, turns: int) -> float:
-    """The sine of an angle and so many right ones. The angle has a few turns at most."""
+    """The sine of ``angle`` plus ``quadrants`` right angles. The angle is a few turns at most."""
     if not -_HALF < angle < _HALF:
         count = round(angle / _RIGHT_ANGLE)
         angle = angle - count * _RIGHT_ANGLE - count * _RIGHT_ANGLE_REST

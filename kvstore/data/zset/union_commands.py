@@ -1,4 +1,4 @@
-"""The commands on several sorted sets: ZUNION, ZINTER, ZDIFF and their relatives.
+"""Commands that combine sorted sets: ZUNION, ZINTER, ZDIFF, their STORE forms, ZINTERCARD.
 
 Sets may be among them. There each score is 1.
 """
@@ -42,7 +42,7 @@ _AGGREGATES: Final[Mapping[bytes, Aggregate]] = {
 
 
 class Operation(NamedTuple):
-    """The arguments of such a command."""
+    """The arguments of a command that combines sorted sets."""
 
     name: str  # of the command, in small letters
     keys: Argv
@@ -113,13 +113,13 @@ def _find(keys: Keyspace, key: bytes) -> _Members:
 
 
 def _scores(members: _Members, names: Collection[bytes]) -> Mapping[bytes, float]:
-    """The scores of at least those of the names that are there."""
+    """The scores of the names that exist, and maybe of other members."""
     if len(members) < READ_ALONE * len(names):
         return dict(members.pairs())
     return members.scores(names)
 
 
-# ---- What they have together -------------------------------------------------------------------
+# ---- Union, intersection, difference -------------------------------------------------------------------
 
 
 def _union(sources: Sequence[_Members], operation: Operation) -> Iterable[Scored]:
@@ -160,7 +160,7 @@ def _diff(sources: Sequence[_Members], operation: Operation) -> Iterable[Scored]
 def _smallest_first(
     sources: Sequence[_Members], operation: Operation
 ) -> list[tuple[_Members, float]]:
-    """With their weights. The order decides how a sum of doubles is rounded: it is that of Redis."""
+    """The sources with their weights, in Redis' order, which decides how sums are rounded."""
     return sorted(zip(sources, operation.weights, strict=True), key=lambda source: len(source[0]))
 
 

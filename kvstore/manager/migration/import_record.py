@@ -1,7 +1,7 @@
-"""What imports from Redis have brought. So the next one brings only what has changed since.
+"""The record of what was imported from Redis, so that the next import is incremental.
 
-The file is an sqlite database with a row for each key. It survives the death of the program at any
-moment: what is about to be written here is noted before, and what came of it after.
+The file is an SQLite database with a row for each key. It survives a crash at any time: each write
+to the cluster is recorded as pending before, and its outcome after.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ CREATE TABLE IF NOT EXISTS key(
     PRIMARY KEY (database, key)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS coming(database INTEGER NOT NULL, key BLOB NOT NULL, digest BLOB NOT NULL);
 """
-# What was on its way when the last import ended.
+# Folds in the writes that were in flight when the last import stopped.
 _MOVE_COMING: Final = """
 INSERT INTO key SELECT database, key, 0, x'', 0, 0, digest FROM coming WHERE true
     ON CONFLICT (database, key) DO UPDATE SET coming = excluded.coming;
@@ -31,16 +31,16 @@ _PAGE_KEYS: Final = 500
 
 
 class Brought(NamedTuple):
-    """A key as it was brought."""
+    """The record of one imported key."""
 
     digest: bytes = b""  # of its value in Redis
     deadline_ms: int = 0  # Unix time; 0: it does not expire
     version: int = 0  # that it got here; 0: none yet
-    coming: bytes = b""  # the digest of a value that may or may not have got here
+    coming: bytes = b""  # of a value that may or may not have been written here
 
 
 class ImportRecord:
-    """The rows of one import file. ``unseen`` is about the run that opened it."""
+    """The rows of one import file. ``unseen_keys`` refers to the run that opened it."""
 
     def __init__(self, path: Path, process: str) -> None:
         """``process`` has the ids of the running Redis, or of all its masters. Raises OSError or sqlite3.Error."""
@@ -70,25 +70,25 @@ class ImportRecord:
         self._db.close()
 
     def complete(self) -> None:
-        """This run has met all keys: the next one is compared with it."""
+        """Record that this run has seen all keys: the next one is compared with it."""
         with self._db:
             self._db.execute("DELETE FROM source")
             self._db.execute("INSERT INTO source VALUES (?)", (self._process,))
 
     def knows(self, process: str) -> bool:
-        """Whether keys have come from these processes alone. Another one may have forgotten some."""
+        """Whether all keys came from these Redis processes. Another process may have lost keys."""
         return {*process.split()} <= self._known
 
     def databases(self) -> set[int]:
-        """Those that something came from."""
+        """The databases that have imported keys."""
         return {number for (number,) in self._db.execute("SELECT DISTINCT database FROM key")}
 
     def has_brought(self) -> bool:
-        """Whether anything has come, and not only been on its way."""
+        """Whether any key was imported, not counting pending writes."""
         return self._db.execute("SELECT 1 FROM key WHERE version LIMIT 1").fetchone() is not None
 
     def rows(self, database: int, keys: Sequence[bytes]) -> dict[bytes, Brought]:
-        """What is known of these keys, which are still in Redis."""
+        """The records of these keys, which are marked as still in Redis."""
         marks = ",".join("?" * len(keys))
         found = self._db.execute(
             "SELECT key, digest, deadline_ms, version, coming FROM key"
@@ -103,8 +103,8 @@ class ImportRecord:
         return {key: Brought(*row) for key, *row in found}
 
     def expect(self, database: int, digests: Mapping[bytes, bytes]) -> None:
-        """Values with these digests may get here from now on, until ``put`` says what came of it."""
-        # The keys are in no order. To write them into their places twice would take twice as long.
+        """Record that values with these digests may be written, until ``record_imported``."""
+        # The keys are unordered. Writing them into the key table twice would take twice as long.
         with self._db:
             self._db.executemany(
                 "INSERT INTO coming VALUES (?, ?, ?)",
@@ -112,7 +112,7 @@ class ImportRecord:
             )
 
     def put(self, database: int, rows: Mapping[bytes, Brought]) -> None:
-        """Note these keys, in place of what was known of them. Nothing else is on its way."""
+        """Replace the records of these keys, and clear all pending writes."""
         with self._db:
             self._db.execute("DELETE FROM coming")
             self._db.executemany(
@@ -127,7 +127,7 @@ class ImportRecord:
             )
 
     def unseen(self, database: int) -> Iterator[dict[bytes, Brought]]:
-        """The keys that this run has not met, some at a time. They may be dropped meanwhile."""
+        """The keys that this run has not seen, in pages. They may be dropped meanwhile."""
         last: bytes | int = 0  # for sqlite any number is before all blobs
         while rows := self._db.execute(
             "SELECT key, digest, deadline_ms, version, coming FROM key"

@@ -1,8 +1,8 @@
-"""Where an import reads: one Redis, or all shards of a Redis Cluster, whichever of its nodes was named.
+"""The source of an import: one Redis, or all shards of a Redis Cluster.
 
-Rule 1: a key that was there all the time is met, also if its slot moves to another shard meanwhile, or a
-shard gets another master. Then all keys are looked at again.
-Rule 2: whoever may not see all keys is no source, or a sentence says what may be missing.
+Rule 1: a key that exists throughout is seen, even if its slot moves to another shard meanwhile, or
+a shard fails over. All keys are then scanned again.
+Rule 2: a server that may not show all keys is refused, or a warning says what may be missing.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from kvstore.settings.address import Address
 from kvstore.shards import Shard
 
 WALKS_MAX: Final = 10
-# A server whose SCAN shows less than half of so many keys hides the others, as some proxies do.
+# A server with at least this many keys whose SCAN shows less than half of them hides the others, as
+# some proxies do.
 MANY_KEYS: Final = 100
 
 
 class Walk(NamedTuple):
-    """The keys of one server, to be met one page after the other."""
+    """A scan of one server's keys, page by page."""
 
     title: str
     keys_count: int  # about so many
@@ -33,16 +34,16 @@ class Walk(NamedTuple):
 
 
 class ImportSource(Shards, KeyReader):
-    """The masters of the source, which are only read."""
+    """Read-only access to the masters of the source."""
 
     def __init__(self, url: str, report: Report) -> None:
-        """Reach them. Raises ManagerError or OSError."""
+        """Connect to the source. Raises ManagerError or OSError."""
         first = connect(url, "--from: there is no such file, and")
         self.address = first.address
         self.cluster_id = first.cluster_id()  # None: a Redis
         self._report = report
         self._database = 0
-        self._is_cut = False  # whether a walk has ended before all its keys were met
+        self._is_cut = False  # whether a scan stopped before it had seen all keys
         # Only a master deletes expired keys when SCAN meets them. Others go on to count them.
         self._counts_expired = self.cluster_id is not None
         try:
@@ -61,7 +62,7 @@ class ImportSource(Shards, KeyReader):
         redis.select(self._database)
 
     def _check_replica(self, redis: Redis) -> None:
-        """Raises ManagerError if it is a replica that may lack much. A good one may lack a little."""
+        """Raises ManagerError for a replica that has lost its master; warns about any other."""
         told = redis.about("replication")
         if told.get("role") != "slave":
             return
@@ -70,7 +71,7 @@ class ImportSource(Shards, KeyReader):
         if told["master_link_status"] != "up":
             raise ManagerError(
                 f"{redis.address} is a replica that has lost its master, and may lack keys. Name the master, "
-                f"{master}. If that is gone for good, send REPLICAOF NO ONE to the replica first"
+                f"{master}. If that is permanently gone, send REPLICAOF NO ONE to the replica first"
             )
         self._report(
             f"{redis.address} is a replica, and may lack the last writes: name its master, {master}, for the "
@@ -79,12 +80,12 @@ class ImportSource(Shards, KeyReader):
 
     @property
     def addresses(self) -> list[Address]:
-        """The one that was named, then all others of its cluster."""
+        """The address that was named, then all others of its cluster."""
         nodes = [Address(node.host, node.port) for shard in self.shards for node in shard.nodes]
         return [*dict.fromkeys([self.address, *nodes])]
 
     def process(self) -> str:
-        """The ids of the masters' processes: others may have forgotten keys."""
+        """The masters' run ids. After a restart, a master may have lost keys."""
         return " ".join(sorted(self.processes()))
 
     def evicted(self) -> int:
@@ -92,14 +93,14 @@ class ImportSource(Shards, KeyReader):
         return sum(int(redis.about("stats").get("evicted_keys", 0)) for redis in self.masters())
 
     def functions(self) -> list[Reply]:
-        """The libraries of each master, or why it does not tell them. Those that are alike come once."""
+        """Each master's FUNCTION DUMP, or its error, without duplicates."""
         replies = [next(redis.ask_all([(b"FUNCTION", b"DUMP")])) for redis in self.masters()]
         return [reply for at, reply in enumerate(replies) if reply not in replies[:at]]
 
     # ---- Keys ----
 
     def databases(self) -> dict[int, int]:
-        """Those that have keys, and how many."""
+        """The key count of each database that has keys."""
         found: dict[int, int] = {}
         for redis in self.masters():
             for number, count in redis.databases().items():
@@ -107,7 +108,7 @@ class ImportSource(Shards, KeyReader):
         return found
 
     def select(self, database: int) -> None:
-        """All that follows is about this one."""
+        """Select a database on all masters."""
         self._database = database
         for redis in self.masters():
             redis.select(database)
@@ -117,11 +118,11 @@ class ImportSource(Shards, KeyReader):
         return iter(self._execute([(words[-1], encode_request(words)) for words in requests]))
 
     def some_keys(self) -> list[bytes]:
-        """A few of the database."""
+        """A few keys of the selected database."""
         return next((page for redis in self.masters() for page in redis.pages() if page), [])
 
     def walks(self) -> Iterator[Walk]:
-        """All keys of the database, shard by shard. Some come again if something has changed meanwhile.
+        """Scan the database shard by shard, and repeat if the topology changed meanwhile.
 
         Raises ManagerError, or NoPrimaryError if a shard stays away.
         """
@@ -170,7 +171,7 @@ class ImportSource(Shards, KeyReader):
             self._report(f"{place} has {counted(met, 'key')}.")
 
     def _count(self, place: Address) -> int:
-        """How many keys it has in this database; 0 if it does not answer now."""
+        """A master's key count in this database; 0 if it does not answer now."""
         try:
             return self._to(place).databases().get(self._database, 0)
         except (OSError, KVError) as error:
@@ -179,7 +180,7 @@ class ImportSource(Shards, KeyReader):
             return 0
 
     def _slots_on_their_way(self) -> str:
-        """Says so if a shard is just handing a slot to another one: its keys are in two places."""
+        """A description if a slot is migrating, so that its keys are on two shards; else ""."""
         if not self.is_cluster:
             return ""
         for place in self._masters():
@@ -188,5 +189,5 @@ class ImportSource(Shards, KeyReader):
             except (OSError, KVError) as error:
                 return self._lose(place, error)
             if some := [word for word in told.split() if word.startswith("[")]:
-                return f"{place} has slots on their way, such as {some[0]}"
+                return f"{place} has migrating slots, such as {some[0]}"
         return ""

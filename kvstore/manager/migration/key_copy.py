@@ -1,4 +1,4 @@
-"""A key as a store has it, and what makes another store have the same."""
+"""``KeyCopy``: a key's value and expiry, and the requests that recreate it in another store."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 
 NAMED_MAX: Final = 5
-# The stores' clocks differ a little, and this one's may be set right.
+# The stores' clocks differ a little, and this one's may be corrected.
 SAME_DEADLINE_MS: Final = 1000
 _SET: Final = b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
 _EXPIRING_HASHES: Final = (24, 25)  # the first bytes of dumps that not every store reads
 
 
 class Stored(NamedTuple):
-    """What a key holds. ``Stored()`` is no key."""
+    """A key's value and expiry. ``KeyCopy()`` stands for a missing key."""
 
     string: bytes | None = None
     dump: bytes = b""  # of any other type
@@ -30,7 +30,7 @@ class Stored(NamedTuple):
 
     @classmethod
     def of(cls, value: Reply, expires_ms: int) -> Stored:
-        """From a reply. A dump stands in a list. PEXPIRETIME has said when it expires."""
+        """From a value, or a dump inside a list, and the reply of PEXPIRETIME."""
         if value is None:
             return NO_KEY
         ends_ms = max(expires_ms, 0)
@@ -39,7 +39,7 @@ class Stored(NamedTuple):
         return cls(cast(bytes, value), b"", ends_ms)
 
     def is_like(self, other: Stored) -> bool:
-        """Whether both are the same. One that expires just now may be gone in one place only.
+        """Whether both are equal. A key that is just expiring may be gone from one store only.
 
         Raises RdbError if one can't be read.
         """
@@ -60,7 +60,7 @@ class Stored(NamedTuple):
         return self[:2] == other[:2]
 
     def requests(self, key: bytes) -> list[bytes]:
-        """What makes another store have the same, in RESP. Each has to be answered before the next is sent."""
+        """The RESP requests that recreate the key. Each must be answered before the next is sent."""
         if self.string is not None and not self.expires_ms:  # as most keys are, so this is quick
             return [_SET % (len(key), key, len(self.string), self.string)]
         return [encode_request([*map(to_bytes, words)]) for words in self._words(key)]
@@ -93,10 +93,10 @@ def _digest(dump: bytes) -> bytes:
 
 
 def to_bytes(word: bytes | str | int) -> bytes:
-    """A word of a request."""
+    """Encode an argument of a request."""
     return word if isinstance(word, bytes) else str(word).encode()
 
 
 def shown(keys: Iterable[bytes]) -> str:
-    """The names of some keys."""
+    """The names of the first few keys, for a message."""
     return ", ".join(repr(key.decode(errors="replace")) for key in islice(keys, NAMED_MAX))

@@ -1,12 +1,15 @@
-"""Moves all keys to another store, a cluster of many shards say, while this one serves. And the way back.
+"""Live migration of all keys to another store, such as a Redis Cluster, and its rollback.
 
-Rule 1: state is copied, not commands. A key that changes meanwhile is copied again. So nothing can be
-done twice, and the command may end at any moment and begin again.
-Rule 2: a key counts as moved if both stores were seen to have the same. If it changes after that, the
-target has to take it once more. To compare it again would take too long while writes stop.
-Rule 3: writes stop for a second at most, and that ends by itself. The log says whether the keys have
-moved (``kvstore/state/migration.py``). It does so only if no write has come since the stop.
-Rule 4: nothing that fails after that lets keys be written to the target again. Programs write there by then.
+Rule 1: state is copied, not commands. A key that changes meanwhile is copied again. So copying is
+idempotent, and the command may stop at any time and start again.
+Rule 2: a key counts as migrated once both stores were seen to have the same value. If it changes
+after that, the target has to accept it once more. Comparing it again would take too long while
+writes are paused.
+Rule 3: writes pause for a second at most, and the pause expires by itself. The log records whether
+the keys have migrated (``kvstore/state/migration.py``), and only if no write has come since the
+pause.
+Rule 4: no failure after that lets keys be written to the target again. Applications write there by
+then.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from kvstore.manager.migration.target_store import MARK, Target
 from kvstore.reporting import ManagerError, Report, counted
 
 STOP_MS: Final = 1000
-SHORT_S: Final = 0.25  # what has changed in the meantime can be brought while writes stop
+SHORT_S: Final = 0.25  # a round this short can be repeated while writes are paused
 ROUNDS_MAX: Final = 100
 STOPS_MAX: Final = 10
 _TOO_MUCH: Final = (
@@ -37,7 +40,7 @@ _TOO_MUCH: Final = (
 
 
 def move(url: str, source: Source, report: Report, *, only_look: bool = False) -> None:
-    """Bring all keys to the store that the URL names, and let it go on.
+    """Copy all keys to the store that the URL names, and cut over to it.
 
     With ``only_look`` nothing is written. Raises ManagerError, also if something does not fit.
     """
@@ -104,17 +107,16 @@ def _broken_off(error: Exception) -> ManagerError:
 
 
 class _Move:
-    """The steps of a move."""
+    """The steps of a migration: copy, compare, catch up, cut over."""
 
     def __init__(self, source: Source, target: Target, keys_count: int, report: Report) -> None:
         self._source = source
         self._target = target
         self._keys_count = keys_count
         self._report = report
-        self.differ: set[bytes] = set()  # keys that were not alike
+        self.differ: set[bytes] = set()
 
     def run(self) -> None:
-        """Copy, compare, switch."""
         self._walk("copied", self._source.pages(), self._target.write)
         while True:
             self._source.begin_to_follow()
@@ -140,7 +142,7 @@ class _Move:
             )
 
     def compare_all(self) -> None:
-        """Note which keys differ, or are in one store only."""
+        """Record which keys differ, or are in one store only."""
         self._walk("compared", chain(self._source.pages(), self._only_there()), self._compare)
 
     def _only_there(self) -> Iterator[Mapping[bytes, Stored]]:
@@ -166,7 +168,7 @@ class _Move:
         self.differ |= self._target.unlike(here)
 
     def _settle(self) -> None:
-        """Copy again what differed: most keys had only changed since. Raises ManagerError if one still does."""
+        """Copy the differing keys again: most had only changed. Raises ManagerError if one still differs."""
         keys, self.differ = self.differ, set()
         for here in self._source.read(keys):
             self._target.write(here)
@@ -175,12 +177,12 @@ class _Move:
             raise ManagerError(f"the target has other values of {shown(self.differ)}")
 
     def _copy(self, keys: Iterable[bytes]) -> None:
-        """Let the target have what these keys hold now."""
+        """Copy the current values of these keys to the target."""
         for here in self._source.read(keys):
             self._target.write(here)
 
     def _catch_up(self) -> None:
-        """Bring what has changed, until that takes a short time. Raises ManagerError if it never does."""
+        """Copy changes until a round is short. Raises ManagerError if none is."""
         for _ in range(ROUNDS_MAX):
             began_s = time.monotonic()
             self._copy(self._source.changed())
@@ -189,9 +191,10 @@ class _Move:
         raise ManagerError(_TOO_MUCH)
 
     def _switch(self, processes: Collection[str]) -> float:
-        """Stop writes, bring the last changes, and let the target go on. Returns how long that took.
+        """Pause writes, copy the last changes, and switch to the target. Returns the pause's length.
 
-        Raises CompareAgainError if it has other ``processes`` by now: those may lack some keys.
+        Raises CompareAgainError if the target's run ids are no longer ``processes``: new masters
+        may lack keys.
         """
         for _ in range(STOPS_MAX):
             self._target.await_replicas()

@@ -1,4 +1,4 @@
-"""What stands against a move of all keys to another store, and what it changes for programs."""
+"""Preflight checks of a migration: what blocks it, and what it changes for applications."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ OLDEST_VERSION: Final = (7, 0)  # whose dumps are like ours
 
 
 class Findings(NamedTuple):
-    """Sentences for people."""
+    """The problems that block a migration, and notes for the operator."""
 
-    problems: list[str]  # that have to be solved before
+    problems: list[str]
     notes: list[str]
 
 
 def look(source: Source, target: Target, told: Mapping[str, Any]) -> Findings:
-    """Look at both stores. ``told`` is the answer to HANDOVER SHOW. Raises OSError or KVError."""
+    """Check both stores. ``info`` is the reply to HANDOVER SHOW. Raises OSError or KVError."""
     masters = target.masters()
     if any(redis.cluster_id() is not None for redis in masters):
         return Findings(
@@ -57,7 +57,7 @@ def look(source: Source, target: Target, told: Mapping[str, Any]) -> Findings:
 
 
 def wrong_host(here: str, targets: Iterable[str]) -> str:
-    """A host that means another one to each program, although this cluster has programs elsewhere; or ""."""
+    """A loopback host among the targets, if this cluster serves other machines; else ""."""
     if _is_own(here):
         return ""
     return next(filter(_is_own, targets), "")

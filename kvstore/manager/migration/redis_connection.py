@@ -1,4 +1,4 @@
-"""A running Redis, as an import and a move see it: one connection, and what is asked there."""
+"""A connection to a running Redis, with the queries that imports and migrations need."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from kvstore.settings.address import Address
 
 PAGE_KEYS: Final = 950  # sqlite before 3.32 takes 999 arguments
 CONNECT_S: Final = 10.0
-SILENCE_S: Final = 60.0  # a slow link is none
+SILENCE_S: Final = 60.0  # a slow transfer does not count as idle
 _NO_PROXY: Final = "If it is a proxy, name the server behind it"
 
 
@@ -39,7 +39,7 @@ def _refused(error: AccessError) -> ManagerError:
 
 
 def connect(url: str, option: str) -> Redis:
-    """Reach the Redis that the URL names. Raises ManagerError, which begins with ``option`` for no URL."""
+    """Connect to the Redis at a URL. Raises ManagerError; for a bad URL it begins with ``option``."""
     ours, password = Login.from_environment(), os.environ.get("REDISCLI_AUTH", "")
     login = Login(password=password, certificate=ours.certificate, key=ours.key)
     try:
@@ -59,12 +59,12 @@ def connect(url: str, option: str) -> Redis:
 
 
 class Found(NamedTuple):
-    """A key as it is in Redis."""
+    """A key as it is in the source Redis."""
 
     content: Content
     digest: bytes
     deadline_ms: int  # Unix time; 0: it does not expire
-    dropped: frozenset[str] = frozenset()  # sentences about what it had that has no place here
+    dropped: frozenset[str] = frozenset()  # warnings about data that this store drops
 
 
 def digest_of(content: Content) -> bytes:
@@ -73,19 +73,19 @@ def digest_of(content: Content) -> bytes:
 
 
 def read_dump(data: bytes) -> Content:
-    """The value that DUMP has answered. Raises RdbError."""
+    """Decode the reply of DUMP. Raises RdbError."""
     return read_value(Reader(data, sys.maxsize))
 
 
 class KeyReader(ABC):
-    """What can be asked about keys."""
+    """Reads the values and expiries of keys, from one server or from shards."""
 
     @abstractmethod
     def ask_all(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
-        """The replies, errors too. Each request ends with its key."""
+        """Send the requests and return their replies, errors too. Each request ends with its key."""
 
     def read(self, keys: Sequence[bytes], command: bytes = b"GET") -> dict[bytes, Found | KVError]:
-        """The values of the keys, and why some can't be read. What is gone is not there.
+        """The keys' values, or their errors. Missing keys are left out.
 
         ``command`` is GET for strings, and DUMP for collections.
         """
@@ -113,7 +113,7 @@ class KeyReader(ABC):
 
 
 class Redis(KeyReader):
-    """A running Redis, which is only read."""
+    """A connection to a running Redis."""
 
     def __init__(self, address: Address, login: Login) -> None:
         """Connect and log in. Raises OSError, KVError or ManagerError."""
@@ -130,7 +130,7 @@ class Redis(KeyReader):
             raise
 
     def _watched(self) -> str:
-        """Which masters a Sentinel knows."""
+        """Advice that names the masters which a Sentinel monitors."""
         rows = cast("list[list[bytes]]", self.ask("SENTINEL", "MASTERS"))
         words = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
         places = [f"{row[b'ip'].decode()}:{row[b'port'].decode()}" for row in words]
@@ -140,11 +140,11 @@ class Redis(KeyReader):
         self._connection.close()
 
     def ask_all(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
-        """The replies as they come. However long they take, one that goes on is no time-out."""
+        """Yield the replies as they come. There is no timeout while data keeps arriving."""
         return self.send_all(list(map(encode_request, requests)))
 
     def send_all(self, requests: Sequence[bytes]) -> Iterator[Reply]:
-        """The same for requests in RESP."""
+        """Like ``pipeline``, for requests that are already in RESP."""
         self._connection.send(b"".join(requests), time.monotonic() + SILENCE_S)
         return self._connection.replies(len(requests), SILENCE_S, math.inf)
 
@@ -160,7 +160,7 @@ class Redis(KeyReader):
         self.ask("SELECT", database)
 
     def databases(self) -> dict[int, int]:
-        """Those that have keys, and how many."""
+        """The key count of each database that has keys."""
         told = cast(bytes, self.ask("INFO", "keyspace")).decode()
         if "keyspace" not in told.lower():  # the heading, which an empty Redis has too
             raise ManagerError(f"{self.address} does not report its databases. {_NO_PROXY}")
@@ -173,11 +173,11 @@ class Redis(KeyReader):
         return dict(row.split(":", 1) for row in told.splitlines() if ":" in row)
 
     def process(self) -> str:
-        """The id of the process: another one may have forgotten keys."""
+        """The server's run id. After a restart it may have lost keys."""
         return self.about("server").get("run_id", "")
 
     def version(self) -> tuple[int, ...]:
-        """That of Redis, or the one that it says to be compatible with."""
+        """The Redis version that the server has, or claims to be compatible with."""
         text = self.about("server")["redis_version"]
         return tuple(int(number) for number in text.split(".") if number.isdecimal())
 
@@ -194,12 +194,12 @@ class Redis(KeyReader):
         return sum(int(rows.get(name.decode(), "0,").partition(",")[0]) for name in names)
 
     def cluster_id(self) -> object:
-        """That of another store of this kind; None for a Redis, which does not know the question."""
+        """The cluster id if the server is a KV Store node; None for Redis."""
         (reply,) = self.ask_all([[b"STATUS"]])
         return json_object(reply)["cluster_id"] if isinstance(reply, bytes) else None
 
     def pages(self) -> Iterator[list[bytes]]:
-        """All keys of the database, some at a time."""
+        """All keys of the selected database, in pages."""
         cursor = "0"
         while True:
             # There may be some more in the reply. Those should not make a page of their own.

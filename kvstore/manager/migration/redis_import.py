@@ -1,11 +1,11 @@
-"""Imports the keys of a running Redis. Later it brings what has changed there since.
+"""Imports the keys of a running Redis; later runs copy only what has changed.
 
 Rule 1: what was written or deleted here stays as it is. A key is written only if it still has the
-version under which the last import left it, or has expired since; one that was never brought, only
-if there is none here. For a collection its content and its end take the place of the version.
-Rule 2: a key that can't be brought is named, and the others come all the same.
-Rule 3: an import may end at any moment. The next one finds in its record what was done, and what
-may have been (``kvstore/manager/migration/import_record.py``).
+version under which the last import left it, or has expired since; one that was never imported, only
+if it does not exist here. For a collection, its content and expiry take the place of the version.
+Rule 2: a key that can't be imported is reported, and the others are imported all the same.
+Rule 3: an import may stop at any time. The next one finds in its record what was done, and what may
+have been (``kvstore/manager/migration/import_record.py``).
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from raft.storage.disk import create
 BATCH_BYTES_MAX: Final = 1 << 20  # of values that are read and written together, or a single one
 NAMED_MAX: Final = 5  # on the screen, for each reason
 SHOWN_CHARACTERS: Final = 60
-# Redis tells how long a key has left, not when it ends. So the same deadline seems to differ a little.
+# Redis reports a TTL, not an expiry time. So the same expiry seems to differ a little.
 SAME_DEADLINE_MS: Final = 5000
 # If so many keys are gone, and none is left, they were not deleted one by one: Redis was emptied.
 EMPTIED_KEYS: Final = 100
@@ -67,9 +67,9 @@ def copy(
 ) -> None:
     """Copy the keys of a running Redis into the cluster, or what has changed there since.
 
-    ``source`` is a URL, as ``redis://host:port``. Its password is taken from REDISCLI_AUTH, as
-    redis-cli does, if it is not in there. The record is in the current directory. ``force`` begins
-    one even if keys of Redis are here already. Raises ManagerError, also if a key did not come.
+    ``source`` is a URL such as ``redis://host:port``. If it has no password, that is taken from
+    REDISCLI_AUTH, as redis-cli does. The record is in the current directory. ``force`` begins one
+    even if keys of Redis are here already. Raises ManagerError, also if a key was not imported.
     """
     report = steady(report)
     with ExitStack() as to_close:
@@ -131,7 +131,7 @@ def _reach(url: str, report: Report) -> ImportSource:
 
 
 def _record_path(redis: ImportSource, cluster_id: object) -> Path:
-    """The record of what has come. An earlier import may have named another node of the same cluster."""
+    """The path of the import record. An earlier import may have named another node of the source."""
     paths = [
         Path(f"redis-{place.host}-{place.port}-to-{cluster_id}.imported")
         for place in redis.addresses
@@ -140,7 +140,7 @@ def _record_path(redis: ImportSource, cluster_id: object) -> Path:
 
 
 def _check_databases(redis: ImportSource, count: int) -> None:
-    """Raises ManagerError if Redis has keys in databases that there are not here, but could be."""
+    """Raises ManagerError if Redis uses databases that this cluster lacks, but could have."""
     last = max(redis.databases(), default=0)
     if count <= last < DATABASES_MAX:
         raise ManagerError(
@@ -201,7 +201,7 @@ def _check_not_emptied(client: KVStoreClient, record: ImportRecord, path: Path) 
 
 
 class LeftOut:
-    """The keys that did not come, and why. A file names them all; without any, there is none."""
+    """The keys that were not imported, and why. A file lists them, if there are any."""
 
     def __init__(self, path: Path) -> None:
         path.unlink(missing_ok=True)
@@ -210,14 +210,14 @@ class LeftOut:
         self._some: dict[str, list[str]] = {}  # by reason
         self._counts: Counter[str] = Counter()
         self._seen: set[int] = set()  # hashes, as there may be many
-        self.parts: set[str] = set()  # sentences about what keys lack that did come
+        self.parts: set[str] = set()  # about data dropped from keys that were imported
 
     def close(self) -> None:
         if self._file:
             self._file.close()
 
     def add(self, database: int, key: bytes, why: str) -> None:
-        """Write down a key that was not copied, and why: once, however often it is met. Raises OSError."""
+        """Record a skipped key and the reason, once however often it is seen. Raises OSError."""
         if (name_hash := hash((database, key))) in self._seen:
             return
         self._seen.add(name_hash)
@@ -233,7 +233,7 @@ class LeftOut:
             self._some.setdefault(why, []).append(f'"{short}{more}"')
 
     def __str__(self) -> str:
-        """How many there are, and the names of some; "" if there are none."""
+        """A summary with counts and some names; "" if no key was skipped."""
         if not self._counts:
             return ""
         lines = [
@@ -250,7 +250,7 @@ class LeftOut:
 
 @contextmanager
 def bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
-    """Yields a function that shows how many keys are there: on a terminal only."""
+    """Yields a function that shows how many keys are done, on a terminal only."""
     if not sys.stderr.isatty():
         yield lambda done: None
         return
@@ -260,7 +260,7 @@ def bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
 
 
 def is_as_brought(found: Found, row: Brought) -> bool:
-    """Whether nobody has changed the key in Redis since."""
+    """Whether a key is unchanged in Redis since it was imported."""
     if found.digest != row.digest or row.coming or bool(found.deadline_ms) != bool(row.deadline_ms):
         return False
     return abs(found.deadline_ms - row.deadline_ms) <= SAME_DEADLINE_MS
@@ -280,10 +280,11 @@ class Here(NamedTuple):
         return digest_of(self.content)
 
     def is_of(self, row: Brought) -> bool:
-        """Whether an import has left it so, and nobody has touched it since.
+        """Whether the key is as an import left it.
 
-        A key that was on its way when an import ended, and is not here, has not come. One that had a
-        deadline, and is gone after it, has expired: Redis may have set its end back since.
+        A key that was in flight when an import stopped, and is missing here, was not written. One
+        that had an expiry, and is gone after it, has expired: Redis may have extended its TTL
+        since.
         """
         if not self.version:
             return not row.version or 0 < row.deadline_ms <= time.time() * 1000
@@ -294,7 +295,7 @@ class Here(NamedTuple):
 
 
 def _is_part(here: Content, found: Content) -> bool:
-    """Whether an import that was interrupted may have left this of a large collection.
+    """Whether ``local`` may be what an interrupted import left of a large collection.
 
     If somebody else has written it, nothing is lost either.
     """
@@ -308,7 +309,7 @@ def _is_part(here: Content, found: Content) -> bool:
 
 
 class _Database:
-    """Brings one database into the cluster."""
+    """Imports one database into the cluster."""
 
     def __init__(
         self,
@@ -320,7 +321,7 @@ class _Database:
         done: Counter[str],
         why_not: str,
     ) -> None:
-        """``why_not`` says why none of its keys can come; "": they can."""
+        """``why_not`` says why none of its keys can be imported; "" if they can."""
         self._why_not = why_not
         self._number = number
         self._redis = redis
@@ -328,10 +329,10 @@ class _Database:
         self._record = record
         self._left = left
         self._done = done
-        self._has_met = False  # a key that an import has brought, in Redis
+        self._has_met = False
 
     def follow(self) -> None:
-        """Bring what is new in Redis, and delete what is gone there."""
+        """Import what is new in Redis, and delete what is gone there."""
         self._redis.select(self._number)
         for walk in self._redis.walks():
             with bar(walk.title, walk.keys_count) as show:
@@ -343,7 +344,7 @@ class _Database:
         self._remove_gone()
 
     def _bring(self, keys: Sequence[bytes]) -> None:
-        """Write those keys that are new in Redis, or have changed there."""
+        """Write the keys that are new in Redis, or have changed there."""
         rows = self._record.rows(self._number, keys)
         self._has_met = self._has_met or bool(rows)
         possible = []
@@ -372,12 +373,12 @@ class _Database:
             else:
                 self._leave(key, f"its type is {kind}, which can't be stored here")
                 unknown.append(key)
-        # What they were when an import has brought them.
+        # Delete what an earlier import stored under these names.
         self._delete([key for key in unknown if key in rows], rows)
         for batch in batches(strings):
             self._bring_batch(self._redis.read(batch), rows)
         sizes = self._redis.ask_all([(b"MEMORY", b"USAGE", key) for key in collections])
-        # Who may not ask for it gets one after the other.
+        # Without permission for MEMORY USAGE, read them one by one.
         known = [size if isinstance(size, int) else BATCH_BYTES_MAX for size in sizes]
         for batch in batches(zip(collections, known, strict=True)):
             self._bring_batch(self._redis.read(batch, b"DUMP"), rows)
@@ -406,7 +407,7 @@ class _Database:
             self._write(changed, here)
 
     def _look(self, keys: Sequence[bytes]) -> dict[bytes, Here]:
-        """What the cluster has under these keys."""
+        """Read these keys from this cluster."""
         found = dict.fromkeys(keys, Here())
         collections = []
         for key, reply in zip(keys, self._ask_here([("GETS", key) for key in keys]), strict=True):
@@ -430,7 +431,7 @@ class _Database:
         return replies
 
     def _write(self, changed: Mapping[bytes, Found], here: Mapping[bytes, Here]) -> None:
-        """Write these keys, each only if it is still as it is ``here``."""
+        """Write these keys, each only if it is still as in ``local``."""
         self._record.expect(self._number, {key: its.digest for key, its in changed.items()})
         requests: dict[bytes, list[Request]] = {}
         for key, found in changed.items():
@@ -454,7 +455,7 @@ class _Database:
                 reply, BadRequestError | MismatchError
             ):
                 raise reply
-            else:  # SET tells no version, and a refusal not what is there instead
+            else:  # SET returns no version, and a refusal does not say what is there instead
                 unclear[key] = reply == "OK"
         for key, its in self._look([*unclear]).items():
             is_equal = its.digest == changed[key].digest
@@ -472,7 +473,7 @@ class _Database:
         )
 
     def _remove_gone(self) -> None:
-        """Delete what has been deleted in Redis since, and is here as it was brought."""
+        """Delete the keys that are gone from Redis, and unchanged here since the import."""
         is_emptied = None
         for rows in self._record.unseen(self._number):
             if is_emptied is None:  # the first rows: only the last ones may be few
@@ -496,7 +497,7 @@ class _Database:
             self._record.drop(self._number, rows.keys() - set(there))
 
     def _delete(self, keys: Sequence[bytes], rows: Mapping[bytes, Brought]) -> None:
-        """Delete those of the keys that nobody has touched here, and forget them all."""
+        """Delete the keys that are unchanged here, and drop the records of all."""
         sizes = self._ask_here([("MEMORY", "USAGE", key) for key in keys])
         for batch in batches(zip(keys, [cast(int, size or 0) for size in sizes], strict=True)):
             found = [(k, its) for k, its in self._look(batch).items() if its.version]
@@ -526,7 +527,7 @@ _COLLECTION: Final = -2
 _COLLECTIONS: Final = {"list", "set", "hash", "zset", "stream"}
 _BUSY: Final = "BUSYKEY"  # what RESTORE says if the key is there
 
-# Each does something only if the cluster still has what somebody has seen.
+# Compare-and-set scripts: each acts only if the key's dump still has the SHA-1 that was seen.
 _REPLACE: Final = """
 if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') ~= ARGV[1] then return false end
 return redis.call('RESTORE', KEYS[1], ARGV[2], ARGV[3], 'REPLACE', 'ABSTTL')
@@ -538,12 +539,12 @@ return redis.call('DEL', KEYS[1])
 
 
 def _requests(key: bytes, found: Found, here: Here) -> list[Request]:
-    """The writes of which the first is done only if the cluster still has what is ``here``.
+    """The writes for a key. The first succeeds only if the cluster still has ``local``.
 
     Raises TooLargeError.
     """
-    # Only CAS knows versions, and only SET deadlines. IFEQ misses no more than the same value, set
-    # again in the milliseconds since somebody looked.
+    # Only CAS checks versions, and only SET takes an expiry. All that IFEQ can miss is the same
+    # value, set again in the milliseconds since it was read.
     content, deadline_ms = found.content, found.deadline_ms
     if not isinstance(content, bytes) or not isinstance(here.content, bytes):
         data, others = dump_in_pieces(key, content, deadline_ms)
@@ -564,5 +565,5 @@ def _request_to_delete(key: bytes, here: Here) -> Request:
 
 
 def _sha1(here: Here) -> str:
-    """That of what DUMP answers."""
+    """The SHA-1 of the key's DUMP."""
     return sha1(here.dump or encode_dump(here.content), usedforsecurity=False).hexdigest()

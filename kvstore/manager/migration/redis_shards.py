@@ -1,7 +1,7 @@
-"""The masters of a Redis or Valkey Cluster, by their slots. A single server counts as one that has all.
+"""Routes requests to the masters of a Redis or Valkey Cluster. A single server is one shard.
 
-Shards may fail over, or hand slots to each other, meanwhile. Then a request is sent again, to where its
-key is now. So each request has to be one that may be done twice.
+Shards may fail over, or migrate slots, meanwhile. A request is then sent again, to where its key is
+now. So every request has to be idempotent.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from kvstore.shards import SLOTS, Shard, ShardNode, parse_shards
 
-PATIENCE_S: Final = 60.0  # for a failover, or slots that are on their way
+PATIENCE_S: Final = 60.0  # for a failover, or migrating slots
 PAUSE_S: Final = 0.1
 _Request = tuple[bytes, bytes]  # a key, and what is asked about it in RESP
-# The first words of errors that are over when a shard has its slots, and a master.
+# The codes of errors that end once a shard has its slots and a master.
 _PASSING: Final = ("ASK ", "TRYAGAIN ", "READONLY ", "MASTERDOWN ")
 
 
 class Shards:
-    """The connections to the masters."""
+    """The connections to all masters, and the slot map."""
 
     def __init__(self, first: Redis, title: str) -> None:
         """``first`` is any node, and ``title`` what errors call them all. Raises ManagerError or OSError."""
@@ -38,7 +38,7 @@ class Shards:
         self._connections: dict[Address, Redis] = {first.address: first}
         self.is_cluster = False
         self.shards: list[Shard] = []
-        self._places: list[Address] = []  # of the masters, by slot
+        self._places: list[Address] = []
         self._learn_shards()
 
     def close(self) -> None:
@@ -46,14 +46,14 @@ class Shards:
             redis.close()
 
     def masters(self) -> list[Redis]:
-        """The connections to all of them. Raises OSError or KVError."""
+        """The connections to all masters. Raises OSError or KVError."""
         return [*map(self._to, self._masters())]
 
     def _masters(self) -> list[Address]:
         return [*dict.fromkeys(self._places)]
 
     def processes(self) -> list[str]:
-        """The ids of the masters' processes, as they are now. Raises NoPrimaryError if one is missing."""
+        """The masters' current run ids. Raises NoPrimaryError if one is missing."""
         found: list[str] = []
 
         def ask_all() -> str:
@@ -102,7 +102,7 @@ class Shards:
         return [Shard(0, SLOTS - 1, [ShardNode(*address, str(address))])]
 
     def _node(self, host: object, port: object, node_id: object) -> ShardNode:
-        """Without a host it is the one that was asked."""
+        """A node from CLUSTER SLOTS. An empty host means the node that was asked."""
         name = cast(bytes, host or b"").decode()
         return ShardNode(
             name or self._first.address.host, cast(int, port), cast(bytes, node_id).decode()
@@ -121,13 +121,13 @@ class Shards:
     # ---- Requests ----
 
     def _execute(self, requests: Sequence[_Request]) -> list[Reply]:
-        """The replies, in this order. Raises NoPrimaryError if a shard serves nobody for PATIENCE_S."""
+        """The replies, in order. Raises NoPrimaryError if a shard is down for RETRY_TIMEOUT_S."""
         replies: dict[int, Reply] = {}
         self._repeat(lambda: self._attempt(requests, replies))
         return [replies[number] for number in range(len(requests))]
 
     def _repeat(self, attempt: Callable[[], str]) -> None:
-        """Call it until it returns no reason why it has failed. Raises NoPrimaryError after PATIENCE_S."""
+        """Call ``attempt`` until it returns no error text. Raises NoPrimaryError on timeout."""
         until_s = time.monotonic() + PATIENCE_S
         while why := attempt():
             if time.monotonic() > until_s:
@@ -166,7 +166,7 @@ class Shards:
         return f"{place}: {error}"
 
     def _look_again(self) -> None:
-        """Ask a node that answers which shards there are now."""
+        """Reload the slot map from any node that answers."""
         nodes = [address_of(node) for shard in self.shards for node in shard.nodes]
         for place in dict.fromkeys([self._first.address, *nodes]):
             with suppress(OSError, KVError, ManagerError):
@@ -180,7 +180,7 @@ def address_of(node: ShardNode) -> Address:
 
 
 def is_passing(error: KVError) -> bool:
-    """Whether the same request will have another answer soon."""
+    """Whether a retry is likely to succeed soon."""
     if isinstance(error, NotPrimaryError | NoPrimaryError | BusyError):
         return True
     return str(error).startswith(_PASSING)

@@ -1,4 +1,4 @@
-"""This cluster, as a move to another store sees it. HANDOVER does all, so it works after the move too."""
+"""This cluster as the source of a migration. It uses HANDOVER, which works after cutover too."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SILENCE_S: Final = 5.0  # of a node that hangs. The others elect another primary
 LARGE_VALUE_SILENCE_S: Final = 60.0
 # Before the first page the node puts its keys in order: a million a second, or a tenth if it is busy.
 FIRST_PAGE_SILENCE_S: Final = 600.0
-LOOK_S: Final = 2.0  # between two looks at what has changed, so that no node has to know much
+LOOK_S: Final = 2.0  # so that no node has to remember many changes
 ROWS_MAX: Final = 1000  # that are asked for together
 _NEVER: Final = 2**62  # as a revision: after it nothing has changed
 _SILENT: Final = "no node says which keys have changed"
@@ -34,19 +34,19 @@ _PASSING: Final = (BusyError, NoPrimaryError, NotPrimaryError)
 
 
 class CompareAgainError(Exception):
-    """What was seen of the keys may not be so any more; ``str(error)`` says why."""
+    """The earlier comparison of the keys may be out of date; ``str(error)`` says why."""
 
 
 class Source:
-    """The cluster, through any node that answers. All requests are such that they can be repeated."""
+    """This cluster, through any node that answers. All requests are idempotent."""
 
     def __init__(self, nodes: Sequence[Address], login: Login) -> None:
         self._nodes = [*nodes]  # the first one is asked
         self._login = login
         self._connections: dict[Address, NodeConnection] = {}
-        # What was sent, and nobody has read the reply.
+        # A request that was sent ahead, and whose reply is unread.
         self._begun: tuple[Address, _Words] | None = None
-        self._revision = 0  # up to which the changes are known; 0: nobody follows them
+        self._revision = 0  # up to which the changes are known; 0: they are not tracked
         self._changed: set[bytes] = set()
         self._looked_s = 0.0
 
@@ -89,7 +89,7 @@ class Source:
         return reply
 
     def _begin(self, words: _Words) -> None:
-        """Send this already. The reply is for the next ``ask``, if that is for the same."""
+        """Send a request ahead. The next ``ask`` gets its reply, if it is for the same request."""
         with suppress(OSError):
             self._send(self._nodes[0], words)
             self._begun = self._nodes[0], words
@@ -105,13 +105,13 @@ class Source:
             connection.close()
 
     def about(self) -> dict[str, Any]:
-        """What HANDOVER SHOW tells: what there is to move, and whether it has moved."""
+        """The reply of HANDOVER SHOW: what there is to migrate, and whether it has migrated."""
         return json_object(self.ask("HANDOVER", "SHOW"))
 
     # ---- Keys ----
 
     def pages(self) -> Iterator[dict[bytes, Stored]]:
-        """What all keys hold, as many at a time as fit into memory."""
+        """All keys with their values, in pages that fit into memory."""
         words: _Words = ("HANDOVER", "SCAN", b"0")
         silence_s = FIRST_PAGE_SILENCE_S
         while True:
@@ -127,14 +127,14 @@ class Source:
                 return
 
     def read(self, keys: Iterable[bytes]) -> Iterator[dict[bytes, Stored]]:
-        """The same of these keys."""
+        """Like ``scan_pages``, for these keys."""
         names = iter(keys)
         while some := [*itertools.islice(names, ROWS_MAX)]:
             self._look()
             yield from self._read_all([b"", b"", [], some])
 
     def _read_all(self, held: Sequence[Any]) -> Iterator[dict[bytes, Stored]]:
-        """What a reply to READ tells, and then the rest. See ``kvstore/handlers/migration_commands.py``."""
+        """Decode a reply to READ, and fetch the rest. See ``kvstore/handlers/migration_commands.py``."""
         while True:
             lengths, data, rows, left = held
             ends = itertools.accumulate(struct.unpack(f">{len(lengths) // 4}I", lengths), initial=0)
@@ -150,15 +150,15 @@ class Source:
             held = cast("list[Any]", reply)
 
     def missing(self, keys: Sequence[bytes]) -> list[bytes]:
-        """Those that are not here."""
+        """The keys among these that this cluster lacks."""
         self._look()
         return cast("list[bytes]", self.ask("HANDOVER", "MISSING", *keys)) if keys else []
 
-    # ---- Changes. Each node follows them, so another one knows them if one dies ----
-    # To read keys is to go on following.
+    # ---- Changes. Every node tracks them, so another one has them if one dies ----
+    # Reading keys also keeps the tracking alive.
 
     def begin_to_follow(self) -> None:
-        """From now on ``changed`` tells what has changed. Raises NoPrimaryError if no node answers."""
+        """Start tracking for ``take_changed_keys``. Raises NoPrimaryError if no node answers."""
         self._changed.clear()
         until_s = time.monotonic() + PATIENCE_S
         while time.monotonic() < until_s:
@@ -177,7 +177,7 @@ class Source:
         return keys
 
     def _look(self) -> None:
-        """See what has changed, and let all nodes go on following. Raises CompareAgainError."""
+        """Fetch the changes if it is time, and keep all nodes tracking. Raises CompareAgainError."""
         if self._revision and time.monotonic() - self._looked_s > LOOK_S:
             self._find_changed()
             for node in self._nodes:

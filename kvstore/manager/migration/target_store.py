@@ -1,6 +1,6 @@
-"""The store that gets all keys: a Redis or Valkey Cluster, or a single server.
+"""The target of a migration: a Redis or Valkey Cluster, or a single server.
 
-Each request may be done twice: see ``kvstore/manager/migration/redis_shards.py``.
+Every request must be idempotent: see ``kvstore/manager/migration/redis_shards.py``.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from kvstore.protocol.resp import encode_request
 from kvstore.reporting import ManagerError
 
 REPLICA_PATIENCE_S: Final = 600.0  # it may have to load all keys
-MARK: Final = b"kv-store:move"  # a key in the target as long as keys come
-_NAME: Final = "kv-store:move:"  # of connections that bring keys; the command's own id follows
+MARK: Final = b"kv-store:move"  # exists in the target during a migration
+_NAME: Final = "kv-store:move:"  # of migrating connections; a random id follows
 _GET: Final = b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n"
 _DUMP: Final = b"*2\r\n$4\r\nDUMP\r\n$%d\r\n%b\r\n"
 _EXPIRES: Final = b"*2\r\n$11\r\nPEXPIRETIME\r\n$%d\r\n%b\r\n"
@@ -31,14 +31,14 @@ class Target(Shards):
     """The masters of the target, by their slots."""
 
     def __init__(self, url: str) -> None:
-        """Reach it. Raises ManagerError."""
+        """Connect to the target. Raises ManagerError."""
         super().__init__(connect(url, "--to:"), "the target")
-        self._name = ""  # of the connections, as soon as this one brings keys
-        self._mark: dict[bytes, Stored] = {}  # that comes with all keys
+        self._name = ""  # of the connections, after ``claim``
+        self._mark: dict[bytes, Stored] = {}  # written along with every batch
 
     @property
     def ids(self) -> set[str]:
-        """Names of its nodes that no others have."""
+        """The unique ids of the target's nodes."""
         return {node.id for shard in self.shards for node in shard.nodes}
 
     def _greet(self, redis: Redis) -> None:
@@ -46,10 +46,10 @@ class Target(Shards):
             redis.ask("CLIENT", "SETNAME", self._name)
 
     def claim(self) -> None:
-        """Be the only one that brings keys. Raises ManagerError if another command does.
+        """Become the only migration into the target. Raises ManagerError if there is another.
 
-        Else that one could go on after the switch, and write old values over new ones. A connection ends
-        with its process, so nobody has to clean up after one that was killed.
+        Otherwise the other one could continue after the cutover, and overwrite new values with old
+        ones. A connection closes with its process, so a killed migration needs no cleanup.
         """
         self._name = _NAME + secrets.token_hex(8)
         for redis in self._connections.values():
@@ -60,7 +60,7 @@ class Target(Shards):
                 told = dict(word.partition("=")[::2] for word in row.split(" "))
                 if told["name"].startswith(_NAME) and told["name"] != self._name:
                     raise ManagerError(
-                        f"another move to {redis.address} is under way, from {told['addr']}: "
+                        f"another move to {redis.address} is in progress, from {told['addr']}: "
                         "let it end, or stop it"
                     )
 
@@ -81,27 +81,27 @@ class Target(Shards):
         return all(self._to(place).ask("WAIT", 1, timeout_ms) for place in masters)
 
     def mark(self) -> bytes:
-        """The id of the cluster that has begun to move its keys here; b"" if there is none."""
+        """The id of the cluster that has begun to migrate here; b"" if there is none."""
         return cast("bytes | None", self.ask("GET", MARK)) or b""
 
     def begin(self, cluster_id: str) -> None:
-        """Let others know that this cluster moves its keys here."""
+        """Mark the target as the destination of this cluster's migration."""
         self._mark = {MARK: Stored(cluster_id.encode())}
         self.write({})
 
     def end(self) -> None:
-        """All keys have come."""
+        """Remove the marker after the migration."""
         self.ask("DEL", MARK)
 
     def restore_functions(self, dump: bytes) -> None:
-        """Let all masters have these libraries. Raises ManagerError."""
+        """Load these function libraries on all masters. Raises ManagerError."""
         for redis in self.masters():
             (reply,) = redis.ask_all([(b"FUNCTION", b"RESTORE", dump, b"REPLACE")])
             if isinstance(reply, KVError):
                 raise ManagerError(f"{redis.address} refuses the functions: {reply}")
 
     def pages(self) -> Iterator[list[bytes]]:
-        """All keys, some at a time."""
+        """All keys except the marker, in pages."""
         for redis in self.masters():
             for page in redis.pages():
                 yield [key for key in page if key != MARK]
@@ -113,7 +113,7 @@ class Target(Shards):
     # ---- Keys ----
 
     def write(self, keys: Mapping[bytes, Stored]) -> None:
-        """Have these. Raises ManagerError if the target refuses one."""
+        """Write these keys. Raises ManagerError if the target refuses one."""
         # A shard that was restarted may have lost the mark.
         requests = {key: stored.requests(key) for key, stored in {**self._mark, **keys}.items()}
         while requests:
@@ -124,7 +124,7 @@ class Target(Shards):
             requests = {key: rest for key, (_, *rest) in requests.items() if rest}
 
     def unlike(self, keys: Mapping[bytes, Stored]) -> set[bytes]:
-        """Those of the keys that it does not have like this. Raises ManagerError if it has one that can't be read."""
+        """The keys whose value or expiry differs in the target. Raises ManagerError if unreadable."""
         requests: list[tuple[bytes, bytes]] = []
         for key, stored in keys.items():
             # A string is read by GET, which is faster.
