@@ -1,1 +1,1 @@
-"""Who is told of what has happened?"""
+"""Feeds that push data to clients: pub/sub, blocking commands, tracking, FOLLOW and PSYNC."""

@@ -1,16 +1,17 @@
-"""FOLLOW: clients that watch keys.
+"""The change feed behind FOLLOW: streams key changes to watchers.
 
-Rule 1: a watcher hears of each change once, in the order of the log, and of nothing before its
-*revision*. All nodes have the same revisions. So it can go on at another node.
-Rule 2: every node tells its own watchers what it has applied. The primary has no work with those of others.
-Rule 3: nothing waits for a watcher. Who does not take a message at once is *behind*: as soon as it has
-taken what was sent, it gets the next from the recent changes. So slow watchers need no memory. If a
-change is no longer there when it is the watcher's turn, the connection ends.
-Rule 4: watchers are told how far they are even if their keys do not change. Otherwise they could not go
-on from there later.
+Rule 1: a watcher gets each change after its *revision* exactly once, in log order. Revisions are
+the same on all nodes, so it can resume on another node.
+Rule 2: each node notifies its own watchers of what it has applied. The primary does no work for
+other nodes' watchers.
+Rule 3: nothing waits for a watcher. One that does not accept a message immediately is *behind*, and
+is fed from the recent changes as its buffer drains. So slow watchers need no memory. If a change
+that it needs has been dropped, its connection is closed.
+Rule 4: watchers get progress notifications even if their keys do not change, so that they can
+resume from a recent revision.
 
-The thread that applies entries only looks whether anybody watches the keys. All else is done by the
-thread ``change-feed``, which runs from the first watcher on.
+The apply thread only checks whether any watcher may match. Everything else runs on the thread
+``change-feed``, which starts with the first watcher.
 """
 
 from __future__ import annotations
@@ -40,20 +41,20 @@ from kvstore.state.state_machine import StoreMachine
 log = logging.getLogger(__name__)
 
 CHANGE_OVERHEAD_BYTES: Final = 200
-# A longer value is not told: the watcher can read it.
+# A longer value is omitted: the watcher can read it.
 VALUE_BYTES_MAX: Final = 1024 * 1024
-# If a database with more keys is emptied, watchers have to read all anew.
+# If a database with more keys is flushed, watchers must reload everything.
 EMPTIED_MAX: Final = 10_000
-MARK_S: Final = 5.0  # how often a watcher is told how far it is
-LAST_MARKS_S: Final = 1.0  # how long a node that ends waits until all are told
-LOOK_S: Final = 1.0  # how often it is looked whether one that is behind has missed something
-# What one that is behind gets at once.
+MARK_S: Final = 5.0  # between progress notifications
+LAST_MARKS_S: Final = 1.0  # how long a stopping node waits for the last ones
+LOOK_S: Final = 1.0  # how often to check whether a lagging watcher has missed changes
+# The size of one catch-up batch.
 ITEMS_TOGETHER: Final = 500
 BYTES_TOGETHER: Final = 64 * 1024
 
 
 class Watcher:
-    """One who watches keys of a database."""
+    """One client's subscription to key patterns in a database."""
 
     def __init__(
         self,
@@ -71,80 +72,83 @@ class Watcher:
         self.database = database
         self.patterns = {pattern: compile_glob(pattern) for pattern in patterns}
         self._starts = [*map(literal_start, patterns)]
-        self.knows_names = self._starts == [*patterns]  # of all its keys
+        self.knows_names = self._starts == [*patterns]  # no pattern has a wildcard
         self.may_read = may_read
         self.cut_off = cut_off
-        # Held for each message, so that none comes after ``leave``.
+        # Held for each message, so that none is sent after ``close``.
         self._lock = threading.Lock()
         self.has_left = False
         # These belong to ``change-feed``.
         self.is_behind = True
-        self.revision = 0  # it has heard everything up to here, if it is behind
+        self.revision = 0  # while behind: the last revision that it has received
 
     def wishes(self, change: Change) -> bool:
-        """Whether it is to hear of this."""
         return change[0] == self.database and self.watches(change[1])
 
     def watches(self, key: bytes) -> bool:
-        """The same for any change of a key in its database."""
+        """Whether a key in its database matches a pattern and is readable by its user."""
         return any(matches(key) for matches in self.patterns.values()) and self.may_read(key)
 
     def may_wish(self, item: Item) -> bool:
-        """False: there is nothing for it in here. This is quick for SETs as they were sent."""
+        """A quick filter for raw SETs. False means that the item has nothing for this watcher."""
         return isinstance(item, tuple) or any(start in item for start in self._starts)
 
     def push(self, message: bytes) -> None:
-        """Send it this, without waiting."""
+        """Queue a message without blocking."""
         with self._lock:
             if not self.has_left:
                 self.outbox.push(message)
 
     def leave(self) -> None:
-        """It gets nothing any more."""
+        """Stop sending to the watcher."""
         with self._lock:
             self.has_left = True
 
 
 class ChangeFeed:
-    """The watchers of this node, and the recent changes. It is a ``Follower`` of the state."""
+    """This node's watchers and recent changes. It is an ``ApplyObserver`` of the store."""
 
     def __init__(self, machine: StoreMachine, recent_bytes_max: int) -> None:
         self._machine = machine
-        # Guards the next fields. Taken while the store lock is held, so it is for memory work only.
+        # Guards the next fields. Taken under the store lock, so it covers in-memory work only.
         self._lock = threading.Lock()
         self._recent = RecentChanges(machine.store.revision, recent_bytes_max)
         # Changed by ``change-feed`` alone, which may therefore read it without the lock.
         self._index: defaultdict[int, WatchIndex[Watcher]] = defaultdict(WatchIndex)
-        # What somebody watches of the changes since its last turn. None: look into the recent ones.
+        # Watched changes since the last iteration. None: they overflowed, so use ``_recent``.
         self._news: list[tuple[int, Item]] | None = []
         self._is_running = False
-        # Any thread may add to it. Whoever has left is taken out of the index.
+        # Watchers to add to the index, or to remove if closed. Any thread may append.
         self._moves: deque[Watcher] = deque()
-        self._last_marks: threading.Event | None = None  # see ``mark_all``; guarded by the lock
+        self._last_marks: threading.Event | None = (
+            None  # see ``send_final_progress``; guarded by the lock
+        )
         self._wake = threading.Event()
         # ---- Thread that applies entries ----
-        self._depth = 0  # of the transactions that are being done
-        self._touched: dict[tuple[int, bytes], None] = {}  # by the present write
+        self._depth = 0  # of nested transactions
+        self._touched: dict[tuple[int, bytes], None] = {}  # by the current write
         self._emptied: set[int] = set()
-        self._is_too_much = False  # so many keys have gone that they can't be told
+        self._is_too_much = False  # too many keys were flushed to report them
         # ---- Thread change-feed ----
         self._watchers: dict[Watcher, None] = {}
         self._behind: dict[Watcher, None] = {}
-        self._end = 0  # all others have heard everything up to here
-        self._marks: deque[tuple[float, Watcher]] = deque()  # when each is told how far it is
+        self._end = 0  # the revision that all other watchers have reached
+        self._marks: deque[tuple[float, Watcher]] = (
+            deque()
+        )  # when each watcher's next progress notification is due
         with machine.lock:
             machine.store.let_keep_changes(self)
 
     # ---- Any thread ----
 
     def keep_within(self, recent_bytes_max: int) -> None:
-        """Remember no more than this of the recent changes, from the next one on."""
+        """Limit the size of the recent changes, starting with the next change."""
         self._recent.bytes_max = recent_bytes_max
 
     def begin(self, since: int | None) -> int:
-        """The revision after which a watcher is to hear of changes; None: from now on.
+        """Validate and return the revision that a watcher starts after. None means now.
 
-        This node has to have all that was written until now. Raises ChangesGoneError.
+        This node must have caught up. Raises ChangesGoneError.
         """
         with self._lock:
             if since is None:
@@ -154,7 +158,9 @@ class ChangeFeed:
             return since
 
     def present(self, watcher: Watcher, revision: int, now_ms: int) -> Iterator[bytes]:
-        """Messages about all that its keys hold, but for what has changed after this revision."""
+        """Yield messages with the current values of the watched keys, except those changed after
+        ``revision``.
+        """
         machine, number = self._machine, watcher.database
         names = [*watcher.patterns]
         if not watcher.knows_names:
@@ -173,26 +179,25 @@ class ChangeFeed:
                 yield b"".join(encode(watcher.form, 0, [change]) for change in found)
 
     def join(self, watcher: Watcher, revision: int) -> None:
-        """Tell it what changes after this revision. Raises ChangesGoneError."""
+        """Start sending the watcher the changes after ``revision``. Raises ChangesGoneError."""
         self.begin(revision)
         with self._lock:
             if not self._is_running:
                 threading.Thread(target=self._run, name="change-feed", daemon=True).start()
-                self._is_running = True  # if there was a thread left for it
+                self._is_running = True  # only if the thread could start
         watcher.revision = revision
         watcher.outbox.on_empty = self._wake.set
         watcher.push(encode(watcher.form, revision, ()))
         self._move(watcher)
 
     def leave(self, watcher: Watcher) -> None:
-        """Tell it nothing any more."""
         watcher.leave()
         self._move(watcher)
 
     def mark_all(self) -> None:
-        """Tell all how far they are, because this node ends: others may know nothing of before.
+        """Send all watchers a progress notification before this node stops.
 
-        In a rolling restart each node has begun to remember only seconds ago.
+        Other nodes may lack older changes: in a rolling restart, each has only seconds of history.
         """
         done = threading.Event()
         with self._lock:
@@ -206,7 +211,7 @@ class ChangeFeed:
         self._moves.append(watcher)
         self._wake.set()
 
-    # ---- Thread that applies entries: see ``Follower`` ----
+    # ---- The apply thread: see ``ApplyObserver`` ----
 
     def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
         with self._lock:
@@ -239,14 +244,14 @@ class ChangeFeed:
 
     def applied(self, index: int) -> None:
         revision = self._machine.store.revision
-        if revision > self._recent.end:  # by a write of which nobody hears
+        if revision > self._recent.end:  # advanced by a write that no watcher can see
             with self._lock:
                 self._recent.end = revision
         if self._news != []:
             self._wake.set()
 
     def _note_emptied(self, number: int, names: Collection[bytes] | Keyspace) -> None:
-        """All keys of a database have gone or come."""
+        """Record that all keys of a database were removed or replaced."""
         self._emptied.add(number)
         if len(names) > EMPTIED_MAX:
             self._is_too_much = True
@@ -254,8 +259,8 @@ class ChangeFeed:
             self._touched.update(((number, name), None) for name in names)
 
     def _end_write(self) -> None:
-        """A transaction has ended, or a command that has emptied databases."""
-        for number in [*self._emptied]:  # they may have got other keys
+        """Record the changes of a finished transaction, or of a command that emptied databases."""
+        for number in [*self._emptied]:  # they may have new keys by now
             self._note_emptied(number, self._machine.store.databases[number])
         if self._is_too_much:
             self.on_other_state()
@@ -266,7 +271,7 @@ class ChangeFeed:
     def _keep(
         self, touched: Iterable[tuple[int, bytes]], emptied: Container[int] = frozenset()
     ) -> None:
-        """Keep what these keys hold after a write."""
+        """Add the new values of these keys to the recent changes."""
         store, before, size_bytes = self._machine.store, self._recent.end, 0
         revision = store.revision
         changes: list[Change] = []
@@ -275,7 +280,7 @@ class ChangeFeed:
             row = keys.row(key)
             if row is None:
                 changes.append((number, key, revision, GONE, None))
-            # What the consumers of a stream do changes no version. A swapped key keeps its own.
+            # Stream consumer activity changes no version. A swapped key keeps its version.
             elif row[1] > before or number in emptied:
                 kind, value = _shown(keys, row[3])
                 changes.append((number, key, row[1], kind, value))
@@ -294,7 +299,7 @@ class ChangeFeed:
     def _note_locked(self, revision: int, item: Item) -> None:
         if self._news is not None:
             self._news.append((revision, item))
-            if self._news[0][0] <= self._recent.begin:  # what is forgotten must not wait here
+            if self._news[0][0] <= self._recent.begin:  # don't retain what the history has dropped
                 self._news = None
 
     # ---- Thread change-feed ----
@@ -304,14 +309,14 @@ class ChangeFeed:
             while True:
                 self._wake.wait(self._turn())
                 self._wake.clear()
-        finally:  # a bug: nobody may wait in vain
+        finally:  # a bug: don't leave watchers waiting
             with self._lock:
                 self._is_running = False
             for watcher in self._watchers:
                 watcher.cut_off()
 
     def _turn(self) -> float | None:
-        """Tell what there is to tell. Returns after how many seconds there may be more."""
+        """Send the pending changes and notifications. Returns the seconds until the next timer."""
         with self._lock:
             while self._moves:
                 self._move_locked(self._moves.popleft())
@@ -348,19 +353,19 @@ class ChangeFeed:
             self._behind.pop(watcher, None)
 
     def _fall_behind(self, watcher: Watcher, revision: int) -> None:
-        """It does not take more now, and has heard everything up to here."""
+        """Mark a watcher as behind, having received everything up to ``revision``."""
         if not watcher.is_behind:
             watcher.is_behind, watcher.revision = True, revision
             self._behind[watcher] = None
 
     def _tell(self, revision: int, changes: Sequence[Change]) -> None:
-        """Tell a write to those who watch its keys, and are not behind."""
+        """Send one write's changes to the matching watchers that are not behind."""
         hearers: dict[Watcher, list[Change]] = {}
         for change in changes:
             for watcher in dict.fromkeys(self._index[change[0]].watchers(change[1])):
                 if not watcher.is_behind:
                     hearers.setdefault(watcher, []).append(change)
-        messages: dict[tuple[object, ...], bytes] = {}  # most get the same
+        messages: dict[tuple[object, ...], bytes] = {}  # most watchers get the same message
         for watcher, its in hearers.items():
             if not watcher.outbox.is_empty:
                 self._fall_behind(watcher, revision - 1)
@@ -373,7 +378,7 @@ class ChangeFeed:
                 watcher.push(messages[which])
 
     def _catch_up(self, watcher: Watcher) -> bool:
-        """Tell one that is behind the next changes. Returns whether it can take more at once."""
+        """Send a lagging watcher its next batch. Returns whether more can be sent immediately."""
         if not watcher.outbox.is_empty and watcher.revision >= self._recent.begin:
             return False
         with self._lock:
@@ -386,7 +391,7 @@ class ChangeFeed:
         size_bytes = 0
         has_all = len(items) < ITEMS_TOGETHER
         for last, item in items:
-            if last > self._end:  # it comes as news
+            if last > self._end:  # it will arrive through ``_pending``
                 has_all = True
                 break
             if size_bytes > BYTES_TOGETHER:
@@ -414,7 +419,7 @@ class ChangeFeed:
         watcher.cut_off()
 
     def _mark(self, due_s: float) -> None:
-        """Tell those how far they are for whom it is time by then."""
+        """Send the progress notifications that are due by ``due_s``."""
         next_s = time.monotonic() + MARK_S
         messages: dict[Form, bytes] = {}
         for _ in range(len(self._marks)):
@@ -431,7 +436,7 @@ class ChangeFeed:
 
 
 def _shown(keys: Keyspace, value: Value) -> tuple[bytes, bytes | None]:
-    """The type of a value as TYPE answers it, and the value itself if that is a string, and not long."""
+    """Return a value's TYPE name, and the value itself if it is a short enough string."""
     if isinstance(value, bytes):
         return b"string", value if len(value) <= VALUE_BYTES_MAX else None
     kind = type_of(value)

@@ -1,7 +1,7 @@
-"""The names of the keys of database 0 that have changed, for a program that copies them all.
+"""Tracks the keys of database 0 that change during a migration.
 
-It asks again and again, and each node that it asks begins to follow the state. So when one node dies,
-another one knows the changes too. Nobody has to end this: a node that is not asked any more forgets.
+The migration tool polls for them, and each node that it asks starts tracking. So if one node dies,
+another has the changes too. No cleanup is needed: a node that is no longer polled stops tracking.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from kvstore.protocol.fast_path import PlainSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.state_machine import StoreMachine
 
-SILENCE_S: Final = 60.0  # until nobody is taken to copy keys any more
+SILENCE_S: Final = 60.0  # without a poll, until tracking stops
 NAMES_MAX: Final = 1_000_000  # some 200 MB
 
 
 class Changed(NamedTuple):
-    """What has changed after ``since``, up to ``revision``. What was before ``since`` is not known."""
+    """The keys changed after ``since``, up to ``revision``. Earlier changes are unknown."""
 
     since: int
     revision: int
@@ -30,17 +30,17 @@ class Changed(NamedTuple):
 
 
 class ChangedKeys:
-    """Those of this node. It follows the state while somebody asks."""
+    """An ``ApplyObserver`` that records changed keys while a migration polls for them."""
 
     def __init__(self, machine: StoreMachine) -> None:
         self._machine = machine
         # The store lock guards the fields below.
         self._asked_s = 0.0
         self._since = 0  # the revision after which all changes are here
-        self._revisions = OrderedDict[bytes, int]()  # of the last change, in their order
+        self._revisions = OrderedDict[bytes, int]()  # each key's last change, oldest first
 
     def after(self, revision: int) -> Changed:
-        """The keys that were changed after this revision, deleted ones too."""
+        """Return the keys changed or deleted after this revision."""
         self._asked_s = time.monotonic()
         with self._machine.lock:
             store = self._machine.store
@@ -63,10 +63,10 @@ class ChangedKeys:
         for key in keys:
             revisions[key] = revision
             revisions.move_to_end(key)
-        while len(revisions) > NAMES_MAX:  # the oldest go, which were told long ago
+        while len(revisions) > NAMES_MAX:  # drop the oldest, which were reported long ago
             _, self._since = revisions.popitem(last=False)
 
-    # ---- As a ``Follower`` ----
+    # ---- ``ApplyObserver`` ----
 
     def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
         self._note(sets.keys, revision)
@@ -76,7 +76,7 @@ class ChangedKeys:
     ) -> None:
         revision = self._machine.store.revision
         self._note((key for number, key in touched.keys if number == 0), revision)
-        if 0 in touched.emptied:  # it may have the keys of another one now
+        if 0 in touched.emptied:  # it may now have another database's keys
             self._note(chain.from_iterable(touched.emptied.values()), revision)
 
     def on_transaction(self, *, begins: bool) -> None:
@@ -88,7 +88,7 @@ class ChangedKeys:
     def applied(self, index: int) -> None:
         if not self._is_asked():
             with self._machine.lock:
-                if not self._is_asked():  # nor has somebody asked just now
+                if not self._is_asked():  # check again under the lock
                     self._machine.store.drop_follower(self)
                     self._revisions.clear()
 

@@ -1,10 +1,10 @@
-"""MONITOR: clients that see what others do.
+"""MONITOR: streams the executed commands to clients.
 
 1339518083.107412 [0 127.0.0.1:60866] "SET" "name" "value"
 
-As in Redis, they see a request once it is done, or waits. So the commands of a transaction come with its
-EXEC. What only operators may send is not shown, nor what was refused before it was looked at. Where a
-client's address stands, a call of its script has "lua".
+As in Redis, a command is shown once it has run or blocked, so a transaction's commands appear at
+its EXEC. Admin commands and rejected commands are not shown. A script's calls have "lua" in place
+of the client's address.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PART_BYTES: Final = 16 * 1024
 
 
 class Monitors:
-    """The clients that have said MONITOR."""
+    """The clients in MONITOR mode."""
 
     def __init__(self) -> None:
         # Guards the set, and keeps the lines in one order for all.
@@ -37,19 +37,18 @@ class Monitors:
         return client in self._clients
 
     def add(self, client: Subscriber) -> None:
-        """It gets OK, and from then on every request. Whoever does so already gets no answer."""
+        """Reply OK and start sending commands. A client that already monitors gets no reply."""
         with self._lock:
             if client not in self._clients:
-                self._clients.add(client)  # first: after OK it must miss nothing
+                self._clients.add(client)  # first: it must miss nothing after the OK
                 client.push(b"+OK\r\n")
 
     def discard(self, client: Subscriber) -> None:
-        """It gets nothing any more."""
         with self._lock:
             self._clients.discard(client)
 
     def tell(self, requests: Iterable[Argv], database: int, address: str) -> None:
-        """A client has done these."""
+        """Send a client's executed commands to all monitors."""
         source = b"%.6f [%d %s] " % (time.time(), database, address.encode())
         lines = [
             b"+%s\r\n" % (source + b" ".join(map(_quoted, without_secrets(argv))))
@@ -69,7 +68,7 @@ def _is_for_operators(argv: Argv) -> bool:
 
 
 def _quoted(word: bytes) -> bytes:
-    """The same as ``quoted``, in parts: no other thread runs while one is made."""
+    """Like ``quoted``, but in chunks, because each call holds the GIL."""
     if len(word) <= PART_BYTES:
         return quoted(word)
     parts = (quoted(word[at : at + PART_BYTES])[1:-1] for at in range(0, len(word), PART_BYTES))

@@ -1,13 +1,14 @@
-"""Replies and pushes that wait for their readers.
+"""Client output buffers: replies and pushes that wait for slow readers.
 
-Rule 1: a large value is sent from the objects that the store holds. No copy waits with a client.
-Rule 2: a client that reads loses nothing, however slowly it reads. If more than
-REPLIES_WAITING_BYTES_MAX wait, the clients are cut off that have taken nothing for a while,
-beginning with the longest. Redis closes such clients too (client-output-buffer-limit).
-Rule 3: a client may send all its requests before it reads a reply (``TwoWaySocket``).
-Rule 4: nobody waits for a client that gets pushes (``Outbox``). It is cut off if too many wait.
+Rule 1: a large value is sent directly from the store's objects, with no copy per client.
+Rule 2: a client that keeps reading loses nothing, however slow it is. Above
+REPLIES_WAITING_BYTES_MAX, clients that have read nothing for a while are disconnected, longest idle
+first. Redis closes such clients too (client-output-buffer-limit).
+Rule 3: a client may send all its requests before it reads a reply (``DuplexSocket``).
+Rule 4: no thread waits to send a push (``OutputBuffer``). The client is disconnected if too many
+are queued.
 
-Used by ``kvstore/server/connection.py`` and, for the bound, by ``kvstore/server/listener.py``.
+Used by ``kvstore/server/connection.py``. ``kvstore/server/listener.py`` enforces the global limit.
 """
 
 from __future__ import annotations
@@ -31,21 +32,21 @@ from raft.transport.sockets import Receiver, cut, send_without_waiting
 log = logging.getLogger(__name__)
 
 REPLIES_WAITING_BYTES_MAX: Final = 256 * 1024 * 1024
-# Longer replies are sent in parts of this size. Shorter ones do not count.
+# Longer replies are sent in chunks of this size. Shorter ones don't count toward the limit.
 PART_BYTES: Final = 64 * 1024
-# A client that has not taken a part within this time does not read.
+# A client that accepts no chunk for this long counts as not reading.
 IDLE_S: Final = 5.0
-LOOK_S: Final = 0.02  # how often a client that takes replies slowly is heard meanwhile
-ROOM_LOOK_S: Final = 1.0  # between two checks whether there is room for its requests again
-# If a client has this much to read and gets one more push, it is cut off. It is Redis' limit too.
-# CONFIG SET client-output-buffer-limit changes it for subscribers.
+LOOK_S: Final = 0.02  # how often to read from a client while its replies are slow to send
+ROOM_LOOK_S: Final = 1.0  # how often to recheck whether more requests may be buffered
+# A client with this much unread is disconnected at the next push, as in Redis. CONFIG SET
+# client-output-buffer-limit changes it for subscribers.
 PUSHES_WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
 
 
 def grouped(replies: Iterable[Encoded]) -> Iterator[Encoded]:
-    """The same bytes, with short replies joined. A long one is not copied.
+    """Join short replies into larger writes. A long reply is passed on without copying.
 
-    An empty one is a flush: what has gathered comes before the next reply is asked for.
+    An empty reply is a flush: everything gathered is yielded before the next reply is requested.
     """
     group: list[bytes] = []
     size_bytes = 0
@@ -70,7 +71,7 @@ def grouped(replies: Iterable[Encoded]) -> Iterator[Encoded]:
 
 
 def parts_of(pieces: Iterable[bytes]) -> Iterator[bytes | memoryview]:
-    """The same bytes, up to PART_BYTES at a time."""
+    """Yield the same bytes in chunks of up to CHUNK_BYTES."""
     group: list[bytes] = []
     size_bytes = 0
     for piece in pieces:
@@ -92,62 +93,62 @@ def parts_of(pieces: Iterable[bytes]) -> Iterator[bytes | memoryview]:
 
 @dataclass(eq=False, slots=True)
 class _Waiting:
-    """Replies that are being sent."""
+    """A large reply that is being sent."""
 
     pieces: Sequence[bytes]
     cut_off: Callable[[], None]
-    moved_s: float  # when the client last took a part
+    moved_s: float  # when the client last accepted a chunk
 
 
 class Sendable(Protocol):
-    """A socket, or what sends like one."""
+    """A socket, or an object with the same ``sendall``."""
 
     def sendall(self, data: bytes | memoryview, /) -> None: ...
 
 
 class Flow:
-    """How much has gone one way between clients and this node. Any thread.
+    """Counts client traffic in one direction. Any thread.
 
-    Each request notes a size here, and to append to a list takes a quarter of what any method takes. The sizes are
-    added up when somebody looks, which happens several times a second.
+    Every request records a size, and a list append is four times as fast as a method call.
+    ``totals`` adds the sizes up, several times a second.
     """
 
     def __init__(self) -> None:
         self._sizes: list[int] = []
-        self.note: Final = self._sizes.append  # the bytes that a call of the system has moved
+        self.note: Final = self._sizes.append  # takes the bytes that one system call moved
         self._lock = threading.Lock()  # guards the next two
         self._calls_count = self._bytes = 0
 
     def reset(self) -> None:
-        """Begin anew."""
         self.look()
         with self._lock:
             self._calls_count = self._bytes = 0
 
     def look(self) -> tuple[int, int]:
-        """The bytes, and how many calls of the system have moved some."""
+        """Return the total bytes, and the number of system calls that moved any."""
         with self._lock:
             sizes = self._sizes[:]
-            del self._sizes[: len(sizes)]  # others may have come
+            del self._sizes[: len(sizes)]  # more may have been appended
             self._bytes += sum(sizes)
-            self._calls_count += len(sizes) - sizes.count(0)  # a client may have had no room
+            self._calls_count += len(sizes) - sizes.count(
+                0
+            )  # a send to a full socket moves 0 bytes
             return self._bytes, self._calls_count
 
 
 class Traffic:
-    """How much has come from clients and gone to them."""
+    """The byte counters for data received from and sent to clients."""
 
     def __init__(self) -> None:
         self.received, self.sent = Flow(), Flow()
 
     def reset(self) -> None:
-        """Begin anew."""
         self.received.reset()
         self.sent.reset()
 
 
 class WaitingReplies:
-    """All replies that are being sent on a server's connections."""
+    """Sends replies, and limits the memory that unsent ones hold across all connections."""
 
     def __init__(
         self,
@@ -160,24 +161,25 @@ class WaitingReplies:
         # Guards the fields below. Held for memory work only.
         self._lock = threading.Lock()
         self._waiting: set[_Waiting] = set()
-        self._bytes = 0  # of all; what several clients share counts for each of them
-        self.requests_bytes = 0  # that have come behind them, and wait too: see ``TwoWaySocket``
+        self._bytes = 0  # in total; shared buffers count once per client
+        self.requests_bytes = 0  # requests buffered behind those replies: see ``DuplexSocket``
         self.traffic = traffic or Traffic()
 
     def has_room(self, own_bytes: int) -> bool:
-        """Whether a client of which ``own_bytes`` of requests wait here may add to them.
+        """Whether a client with ``own_bytes`` of buffered requests may buffer more.
 
-        It gets as much as it leaves to all others. So one that never reads stops nobody else.
+        It may use only as much as it leaves free, so a client that never reads can't block the
+        others.
         """
         return own_bytes < self._bytes_max - self._bytes - self.requests_bytes
 
     def note_requests(self, added_bytes: int) -> None:
-        """Count the requests that wait behind replies; ``added_bytes`` is negative if some have gone."""
+        """Adjust the total of buffered requests. ``added_bytes`` may be negative."""
         with self._lock:
             self.requests_bytes += added_bytes
 
     def send(self, sock: Sendable, replies: Encoded, cut_off: Callable[[], None]) -> None:
-        """``sendall``. Another thread may call ``cut_off`` meanwhile. Raises OSError."""
+        """Send all of ``replies``. Another thread may call ``disconnect`` meanwhile. Raises OSError."""
         if isinstance(replies, bytes) and len(replies) <= PART_BYTES:
             sock.sendall(replies)
             self.traffic.sent.note(len(replies))
@@ -199,12 +201,12 @@ class WaitingReplies:
                 self._bytes -= size_bytes
 
     def make_room(self) -> None:
-        """Cut off clients that do not read, if too much waits. Called again and again."""
+        """Disconnect clients that are not reading, if over the limit. Called periodically."""
         if self._bytes <= self._bytes_max:
             return
         with self._lock:
             waiting = sorted(self._waiting, key=lambda w: w.moved_s)
-        # A piece that several clients share is in memory once, until the last of them is cut off.
+        # A shared buffer is in memory once, until the last of its clients is disconnected.
         sharers = Counter(id(piece) for w in waiting for piece in w.pieces)
         held_bytes = sum({id(piece): len(piece) for w in waiting for piece in w.pieces}.values())
         for slowest in waiting:
@@ -219,11 +221,11 @@ class WaitingReplies:
 
 
 class TwoWaySocket:
-    """Sends replies, and keeps what the client sends as long as it takes none.
+    """Sends replies, and buffers the client's requests while it is not reading.
 
-    Most libraries send all requests of a pipeline before they read a reply. If this side did not
-    read meanwhile, both would wait for each other until one gives up. The requests are kept, and not
-    their replies, because these are mostly larger.
+    Most libraries send a whole pipeline before reading any reply. If the server stopped reading,
+    both sides would deadlock until a timeout. It buffers requests rather than replies because
+    replies are usually larger.
     """
 
     def __init__(
@@ -233,16 +235,16 @@ class TwoWaySocket:
         stall_s: float,
         may_receive: Callable[[], bool],
     ) -> None:
-        """The client may stand still for ``stall_s``.
+        """``stall_s`` is the timeout for a client that neither reads nor sends.
 
-        ``may_receive`` is asked by the thread that sends, whenever it has to wait.
+        The sending thread calls ``may_receive`` whenever it has to wait.
         """
         self._sock = sock
         self._replies = replies
         self._stall_s = stall_s
         self._may_receive = may_receive
         self._received: deque[bytes] = deque()
-        self.received_bytes = 0  # of requests that wait here
+        self.received_bytes = 0  # of buffered requests
         self._has_ended = False
 
     @property
@@ -250,7 +252,7 @@ class TwoWaySocket:
         return bool(self._received)
 
     def take(self) -> bytes:
-        """The next bytes of those that were received; b"" is the end."""
+        """Return the next buffered bytes. Empty data means EOF."""
         data = self._received.popleft()
         self._note(-sys.getsizeof(data))
         return data
@@ -273,8 +275,8 @@ class TwoWaySocket:
                         raise
 
     def _wait(self) -> bool:
-        """Whether the client takes more, or has sent something. Looks for a moment only."""
-        receives = self._may_keep_more()  # others may have made room since the last look
+        """Wait briefly. Returns whether the socket became writable or received data."""
+        receives = self._may_keep_more()  # memory may have been freed since the last poll
         poll = select.poll()
         poll.register(self._sock, select.POLLOUT | (select.POLLIN if receives else 0))
         events = poll.poll(ROOM_LOOK_S * 1000)
@@ -283,7 +285,7 @@ class TwoWaySocket:
         return bool(events)
 
     def receive_now(self) -> None:
-        """Keep some of what has arrived, for a thread that lets another one send. Raises OSError."""
+        """Buffer some received data without blocking, while another thread sends. Raises OSError."""
         for _ in range(REPLIES_BYTES_MAX // PART_BYTES):  # others may wait for the caller's lock
             if not self._may_keep_more() or not self._receive():
                 return
@@ -293,7 +295,7 @@ class TwoWaySocket:
         return not self._has_ended and has_room and self._may_receive()
 
     def _receive(self) -> bool:
-        """False: nothing is there, or half of a TLS record."""
+        """Buffer one read. Returns False if there is no data, or only part of a TLS record."""
         try:
             data = Receiver(PART_BYTES).receive(self._sock)
         except BlockingIOError:
@@ -304,25 +306,27 @@ class TwoWaySocket:
         return True
 
     def close(self) -> None:
-        """Nobody will take what was received."""
-        self._may_receive = lambda: False  # no cycle: the memory has to go with the connection
+        """Discard the buffered requests."""
+        self._may_receive = lambda: (
+            False
+        )  # break the cycle, so that the memory is freed with the connection
         while self._received:
             self.take()
 
 
 class BufferLimit(NamedTuple):
-    """How much may wait for a client that gets pushes; 0 bytes: no limit."""
+    """An output buffer limit. 0 bytes means no limit."""
 
     hard_bytes: int
-    soft_bytes: int = 0  # may be exceeded for ``soft_s`` without a break
+    soft_bytes: int = 0  # may be exceeded continuously for ``soft_s``
     soft_s: int = 0
 
 
 class Outbox:
-    """Everything that is sent to a client that gets pushes: those and its replies, one by one.
+    """Serializes the pushes and replies for a client that receives pushes.
 
-    The kernel takes most of it at once. The rest is sent by a thread ``client-slow``, which ends
-    when nothing is left.
+    The kernel accepts most data immediately. A thread ``client-slow`` sends the rest, and exits
+    when the buffer is empty.
     """
 
     def __init__(
@@ -333,33 +337,33 @@ class Outbox:
         clock: Callable[[], float] = time.monotonic,
         address: str = "",
     ) -> None:
-        """``limit`` returns the client's present limit, or None for the default. It must not wait."""
+        """``limit`` returns the client's current limit, or None for the default. It must not block."""
         self._sock = sock
         self._replies = replies
         self._limit = limit
         self._address = address  # of the client, for the log
         self._clock = clock
-        # Guards the fields below, and every use of the socket but for that by ``client-slow``.
+        # Guards the fields below, and every use of the socket except by ``client-slow``.
         self._lock = threading.Lock()
         self._progress = threading.Condition(self._lock)
-        # ``client-slow`` runs as long as there is something.
+        # ``client-slow`` runs while this is not empty.
         self._waiting: deque[Encoded] = deque()
         self._waiting_bytes = 0
-        self._added_count = self._sent_count = 0  # what has waited, and waits no more
+        self._added_count = self._sent_count = 0  # items queued, and sent from the queue
         self._over_soft_limit_since_s: float | None = None
         self._is_closed = False
-        # Called by ``client-slow`` when the client has taken all. It must not wait.
+        # Called by ``client-slow`` when the buffer has drained. It must not block.
         self.on_empty: Callable[[], None] = lambda: None
 
     def push(self, message: bytes) -> None:
-        """Send a message that answers no request. Never waits, from any thread."""
+        """Queue a push message. Never blocks; any thread."""
         with self._lock:
             if self._waiting:
                 self._enforce_limit_locked()
             self._add_locked(message)
 
     def enforce_limit(self) -> None:
-        """Cut the client off if too much waits, also when no further push comes. Never waits."""
+        """Disconnect the client if it is over its limit, even without a new push. Never blocks."""
         if self._waiting:
             with self._lock:
                 self._enforce_limit_locked()
@@ -384,9 +388,9 @@ class Outbox:
             self._close_locked()
 
     def send(self, replies: Encoded, meanwhile: Callable[[], None] = lambda: None) -> None:
-        """Send replies after everything that waits; returns when they are sent. Raises OSError.
+        """Send replies after everything queued, and wait until they are sent. Raises OSError.
 
-        If that takes long, ``meanwhile`` is called again and again. It must not wait.
+        ``while_waiting`` is called periodically during a slow send. It must not block.
         """
         with self._lock:
             self._add_locked(replies)
@@ -411,7 +415,7 @@ class Outbox:
 
     @property
     def waiting(self) -> tuple[int, int]:
-        """How many replies and pushes are not sent yet, and their bytes."""
+        """The number of unsent replies and pushes, and their size."""
         return len(self._waiting), self._waiting_bytes
 
     def _close_locked(self) -> None:
@@ -423,7 +427,7 @@ class Outbox:
             return
         if not self._waiting:
             try:
-                # A long one is left whole: its rest would be a copy for each slow subscriber.
+                # A long message is queued whole: slicing it would make a copy per slow subscriber.
                 if isinstance(data, bytes) and len(data) <= PART_BYTES:
                     sent_bytes = send_without_waiting(self._sock, data)
                     self._replies.traffic.sent.note(sent_bytes)
@@ -431,7 +435,7 @@ class Outbox:
             except BlockingIOError:
                 pass
             except OSError:
-                return  # the client is gone, which its own thread will see
+                return  # the client is gone, which its thread will notice
             if not data:
                 return
             try:
@@ -452,7 +456,7 @@ class Outbox:
             try:
                 for group in grouped(waiting):
                     self._replies.send(self._sock, group, partial(cut, self._sock))
-            except OSError:  # it is gone, cut off, or stood still for too long
+            except OSError:  # the client is gone, was disconnected, or stalled
                 with self._lock:
                     self._close_locked()
                     self._waiting.clear()

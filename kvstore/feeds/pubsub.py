@@ -1,13 +1,13 @@
-"""Who listens to which channels.
+"""Pub/sub subscriptions and message fan-out on one node.
 
-Rule 1: a subscriber gets the confirmation of its subscription, then every message to that channel,
-then the confirmation that it has unsubscribed, and nothing after that.
-Rule 2: all subscribers of this node get the messages in the same order, whoever publishes them.
+Rule 1: a subscriber gets its subscribe confirmation, then every message on that channel, then its
+unsubscribe confirmation, and nothing after that.
+Rule 2: all subscribers on this node get messages in the same order, whoever publishes them.
 
-So all of this happens under one lock, and ``Subscriber.push`` must not wait. Messages are kept
-nowhere: a client that does not listen at the moment misses them, as in Redis.
+So everything happens under one lock, and ``Subscriber.push`` must not block. Messages are not
+stored: as in Redis, a client that is not subscribed misses them.
 
-Pure, but for the lock that it is given. ``kvstore/handlers/pubsub_commands.py`` has the commands.
+No I/O. ``kvstore/handlers/pubsub_commands.py`` has the commands.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_push
 
-NAMES_BYTES_MAX: Final = 32 << 20  # to which a client can listen
+NAMES_BYTES_MAX: Final = 32 << 20  # of one client's channels and patterns
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
 
 
 class Kind(Enum):
-    """What a subscription names. The value is the letter before Redis' words: ``psubscribe``."""
+    """The kind of a subscription. The value is its prefix in Redis' message types: ``psubscribe``."""
 
     CHANNEL = b""
     PATTERN = b"p"
@@ -36,12 +36,12 @@ class Kind(Enum):
 
 
 class Subscriber(Protocol):
-    """A client that can listen."""
+    """A client that can receive pushes."""
 
-    protocol: int  # the version of RESP in which it gets messages
+    protocol: int  # the RESP version of its messages
 
     def push(self, message: bytes) -> None:
-        """Send it this, without waiting."""
+        """Queue a message without blocking."""
 
 
 Listeners = dict[Subscriber, None]  # a set in the order of subscriptions
@@ -55,17 +55,17 @@ class PubSub:
         # Guards the fields below, and is held while messages are pushed.
         self._lock = lock
         self._listeners: Mapping[Kind, dict[bytes, Listeners]] = {kind: {} for kind in Kind}
-        # The same by subscriber. It has those alone that listen to something.
+        # The reverse index. It holds only clients that have a subscription.
         self._names: dict[Subscriber, Mapping[Kind, dict[bytes, None]]] = {}
         self._names_bytes: Counter[Subscriber] = Counter()
         self._patterns: dict[bytes, Matcher] = {}
 
     def subscribe(self, subscriber: Subscriber, kind: Kind, names: Sequence[bytes]) -> None:
-        """Begin to listen; each name is confirmed by a push.
+        """Subscribe to the names, confirming each with a push.
 
-        Raises TooLargeError at a pattern that is too long, or one name too many.
+        Raises TooLargeError if a pattern is too long or the client has too many names.
         """
-        # To compile a pattern may take 0.1 s, so it is done before.
+        # Compiling a pattern may take 0.1 s, so do it outside the lock.
         compiled = {name: compile_glob(name) for name in names if kind is Kind.PATTERN}
         with self._lock:
             for name in names:
@@ -83,7 +83,7 @@ class PubSub:
                 self._confirm(subscriber, kind, b"subscribe", name)
 
     def unsubscribe(self, subscriber: Subscriber, kind: Kind, names: Sequence[bytes] = ()) -> None:
-        """Listen to these no longer, or to none of this kind; each is confirmed by a push."""
+        """Unsubscribe from the names, or from all of this kind, confirming each with a push."""
         with self._lock:
             own = self._names.get(subscriber)
             for name in names or (tuple(own[kind]) if own else ()) or (None,):
@@ -92,7 +92,7 @@ class PubSub:
                 self._confirm(subscriber, kind, b"unsubscribe", name)
 
     def leave(self, subscriber: Subscriber) -> None:
-        """Listen to nothing any more, and push nothing about it."""
+        """Drop all of a client's subscriptions without confirmations."""
         with self._lock:
             for kind, names in self._names.get(subscriber, {}).items():
                 for name in tuple(names):
@@ -119,27 +119,25 @@ class PubSub:
         subscriber.push(encode_push([kind.value + word, name, count], subscriber.protocol))
 
     def requests_of(self, subscriber: Subscriber) -> list[Argv]:
-        """The requests that would make it listen to all that it listens to."""
+        """Return the commands that would recreate the client's subscriptions."""
         with self._lock:
             own = self._names.get(subscriber, {})
             return [[kind.value.upper() + b"SUBSCRIBE", *own[kind]] for kind in own if own[kind]]
 
     @property
     def listeners_count(self) -> int:
-        """How many clients listen to anything."""
+        """The number of clients with any subscription."""
         return len(self._names)
 
     @property
     def is_heard(self) -> bool:
-        """Whether anybody listens to anything."""
         return bool(self._names)
 
     def is_listening(self, subscriber: Subscriber) -> bool:
-        """Whether it listens to anything."""
         return subscriber in self._names
 
     def count(self, subscriber: Subscriber, *kinds: Kind) -> int:
-        """How many subscriptions of these kinds it has."""
+        """Return the number of the client's subscriptions of these kinds."""
         own = self._names.get(subscriber)
         return sum(len(own[kind]) for kind in kinds) if own else 0
 
@@ -151,9 +149,9 @@ class PubSub:
         *,
         hand_on: Callable[[], None] | None = None,
     ) -> int:
-        """Send a message to all who listen; how many that are.
+        """Send a message to the local subscribers, and return their number.
 
-        ``hand_on`` gives it to other nodes. It is called in the order of the messages.
+        ``forward`` sends it to the other nodes. It is called in message order.
         """
         if not self.is_heard and hand_on is None:
             return 0
@@ -171,24 +169,24 @@ class PubSub:
                         count += len(listeners)
         return count
 
-    # ---- For people ----
+    # ---- Introspection ----
 
     def names_count(self, kind: Kind) -> int:
-        """How many different names have listeners."""
+        """Return the number of distinct channels or patterns with subscribers."""
         return len(self._listeners[kind])
 
     def names(self, kind: Kind, pattern: bytes = b"*") -> list[bytes]:
-        """What somebody listens to, if it matches. Raises TooLargeError."""
+        """Return the subscribed names that match ``pattern``. Raises TooLargeError."""
         with self._lock:
             return [name for name in self._listeners[kind] if glob_match(pattern, name)]
 
     def listener_count(self, kind: Kind, name: bytes) -> int:
-        """How many listen to exactly this."""
+        """Return the number of subscribers to exactly this name."""
         return len(self._listeners[kind].get(name, _NOBODY))
 
 
 def _push(listeners: Listeners, message: Sequence[bytes]) -> None:
-    """Encode it once for all who speak the same protocol, so that slow ones share its memory."""
+    """Push a message, encoded once per protocol so that slow subscribers share its memory."""
     encoded: dict[int, bytes] = {}
     for listener in listeners:
         protocol = listener.protocol

@@ -1,11 +1,10 @@
-"""The last changes of keys, for those who were away for a moment.
+"""A bounded history of key changes, from which watchers resume.
 
-From the cluster's first watcher on, each node keeps them, even if nobody watches there: a watcher may
-come from another node. So that has to cost next to nothing. Plain SETs stay the bytes that the log has,
-and are looked into only when somebody asks. And there are no lists or objects in here, as the garbage
-collector would look at each of them again and again.
+Once the cluster has had a watcher, every node keeps it, because a watcher may move over from
+another node. So it must be very cheap. Fast-path SETs stay as the log's bytes and are parsed only
+on demand. Items contain no lists or objects, which the garbage collector would traverse repeatedly.
 
-No lock, clock or socket. ``kvstore/feeds/change_feed.py`` uses it.
+No locks, clocks or sockets. ``kvstore/feeds/change_feed.py`` uses it.
 """
 
 from __future__ import annotations
@@ -16,30 +15,30 @@ from collections.abc import Iterator, Sequence
 from kvstore.commands.change_messages import Change
 from kvstore.protocol.fast_path import CRLF, plain_sets
 
-# The changes of one write. Or plain SETs of database 0 as they were sent, with a revision for each.
+# The changes of one write, or raw fast-path SETs in database 0, which take one revision each.
 Item = tuple[Change, ...] | bytes
 
 
 class RecentChanges:
-    """What has changed after the revision ``begin``, up to ``end``."""
+    """The changes after revision ``begin``, up to ``end``."""
 
     def __init__(self, revision: int, bytes_max: int) -> None:
-        self.bytes_max = bytes_max  # a new value counts from the next change on
-        # Of each item: its last revision, which ascend, and its size.
+        self.bytes_max = bytes_max  # a new value applies from the next change
+        # For each item: its last revision (ascending), and its size.
         self._revisions: list[int] = []
         self._sizes: list[int] = []
         self._items: list[Item] = []
         self.restart(revision)
 
     def restart(self, revision: int) -> None:
-        """Begin anew here: what has led to this revision is not known."""
+        """Clear the history, and restart it at this revision."""
         self.begin = self.end = revision
         self._bytes = 0
         for column in (self._revisions, self._sizes, self._items):
             column.clear()
 
     def add(self, revision: int, item: Item, size_bytes: int) -> None:
-        """Keep what a write has changed, or several SETs."""
+        """Append the changes of one write, or of several SETs."""
         self._revisions.append(revision)
         self._sizes.append(size_bytes)
         self._items.append(item)
@@ -49,9 +48,9 @@ class RecentChanges:
             self._forget_some()
 
     def _forget_some(self) -> None:
-        """Forget a quarter at once: each time, all that is left has to move.
+        """Drop the oldest quarter at once, since each trim moves all remaining items.
 
-        The newest item always stays, however large it is. Otherwise no watcher could get past it.
+        The newest item always stays, however large. Otherwise no watcher could get past it.
         """
         count = 0
         while self._bytes > self.bytes_max * 3 // 4 and count < len(self._items) - 1:
@@ -61,14 +60,14 @@ class RecentChanges:
         del self._revisions[:count], self._sizes[:count], self._items[:count]
 
     def after(self, revision: int, count_max: int) -> Sequence[tuple[int, Item]]:
-        """The next items after this revision, which is not before ``begin``."""
+        """Return up to ``count_max`` items after ``revision``, which must not precede ``begin``."""
         at = bisect_right(self._revisions, revision)
         end = at + count_max
         return [*zip(self._revisions[at:end], self._items[at:end], strict=True)]
 
 
 def writes_in(revision: int, item: Item) -> Iterator[tuple[int, Sequence[Change]]]:
-    """The writes of an item that has this revision, each with its own and with what it has changed."""
+    """Yield (revision, changes) for each write in an item whose last revision is ``revision``."""
     if isinstance(item, tuple):
         yield revision, item
         return

@@ -1,7 +1,7 @@
-"""Who watches which keys.
+"""An index from keys to the FOLLOW watchers whose patterns match.
 
-A pattern stands under the text that it begins with. So a change costs what may match it, and not what
-watches: a thousand watchers of other keys cost one look into a dict for each length of such a text.
+Patterns are indexed by their literal prefix. So a change costs time only for patterns that may
+match: a thousand watchers of other keys cost one dict lookup per distinct prefix length.
 
 No lock. ``kvstore/feeds/change_feed.py`` uses it.
 """
@@ -17,12 +17,12 @@ from kvstore.protocol.glob_patterns import Matcher
 W = TypeVar("W")
 
 _SPECIAL: Final = re.compile(rb"[*?\[\\]")
-# Each length in use takes a look at every key that is written.
+# Each prefix length in use costs a lookup for every written key.
 START_BYTES_MAX: Final = 64
 
 
 def literal_start(pattern: bytes) -> bytes:
-    """What each key begins with that matches; the pattern itself if it is no other than a key."""
+    """Return the prefix shared by all matching keys: the whole pattern if it has no wildcard."""
     special = _SPECIAL.search(pattern)
     return pattern[: min(special.start(), START_BYTES_MAX)] if special else pattern
 
@@ -31,14 +31,13 @@ class WatchIndex(Generic[W]):
     """The watchers of one database."""
 
     def __init__(self) -> None:
-        # By the length of the beginning, and by the beginning: the patterns with their watchers.
-        # Invariant: nothing in here is empty.
+        # By prefix length and prefix: the patterns and their watchers. Invariant: no dict is empty.
         self._starts: dict[int, dict[bytes, dict[bytes, dict[W, None]]]] = {}
         self._exact: dict[bytes, dict[W, None]] = {}
         self._matchers: dict[bytes, Matcher] = {}
 
     def add(self, watcher: W, patterns: Mapping[bytes, Matcher]) -> None:
-        """Let it watch the keys that match one of these."""
+        """Index a watcher under its patterns."""
         for pattern, matcher in patterns.items():
             start = literal_start(pattern)
             if start == pattern:
@@ -49,7 +48,7 @@ class WatchIndex(Generic[W]):
             self._matchers[pattern] = matcher
 
     def discard(self, watcher: W, patterns: Iterable[bytes]) -> None:
-        """Forget a watcher that was added with these patterns."""
+        """Remove a watcher that was added with these patterns."""
         for pattern in patterns:
             start = literal_start(pattern)
             if start == pattern:
@@ -68,7 +67,7 @@ class WatchIndex(Generic[W]):
         return bool(self._exact or self._starts)
 
     def may_concern(self, keys: Sequence[bytes]) -> bool:
-        """False: nobody watches any of these keys. This is quick."""
+        """A quick filter. False means that no watcher matches any of these keys."""
         if not self._exact.keys().isdisjoint(keys):
             return True
         return any(
@@ -77,7 +76,7 @@ class WatchIndex(Generic[W]):
         )
 
     def watchers(self, key: bytes) -> Iterator[W]:
-        """Those who watch a key. One with several patterns may come more than once."""
+        """Yield the watchers of a key, once per matching pattern."""
         yield from self._exact.get(key, ())
         for length, starts in self._starts.items():
             for pattern, watchers in starts.get(key[:length], {}).items():

@@ -1,8 +1,8 @@
 """AUTH and ACL.
 
-The rules for these functions are those of ``kvstore/handlers/server_commands.py``. The users themselves are in
-``kvstore/access/users.py``. SETUSER and DELUSER work out on the primary what becomes of a user, and the log
-gets just that: no password, and nothing that two versions could read in two ways.
+The handlers follow the conventions of ``kvstore/handlers/server_commands.py``. Users are defined in
+``kvstore/access/users.py``. SETUSER and DELUSER compute the resulting user first, and log only
+that: no password, and nothing that two versions could interpret differently.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def _users(client: Client) -> list[User]:
 
 
 def _change(client: Client, name: bytes, change: Callable[[User | None], User | None]) -> bool:
-    """Set the user to what ``change`` makes of it; None deletes it. False: there was nothing to do."""
+    """Replace a user with ``change(user)``; None deletes it. Returns False if there was nothing to do."""
     service = client.service
     new: User | None = None
 
@@ -84,7 +84,7 @@ def _change(client: Client, name: bytes, change: Callable[[User | None], User | 
     what = "deleted" if new is None else "set"
     by = client.user.name if client.user else ""
     log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.link.address)
-    # The primary takes nothing from the former user once it has applied this.
+    # Once the primary has applied this, it accepts nothing under the old permissions.
     service.proposals.catch_up()
     return True
 
@@ -103,7 +103,7 @@ def _delete_users(client: Client, argv: Argv) -> Reply:
 
 
 def _find(client: Client, name: bytes) -> User | None:
-    """The user, also if another node has just set it."""
+    """Return a user, even one that another node has just set."""
     client.service.proposals.catch_up_soon()
     return client.service.access.find(whole_text(name))
 
@@ -139,7 +139,7 @@ def _category(client: Client, argv: Argv) -> Reply:
 
 
 def _names_in(category: str, row: Command) -> list[str]:
-    """What ACL CAT lists of a command and its subcommands."""
+    """Return the names that ACL CAT lists for a command and its subcommands."""
     names = [f"{row.name}|{sub}" for sub in row.subcommands if category in categories_of(row, sub)]
     # In Redis a container is only @slow. COMMAND can be sent without a subcommand.
     is_listed = not row.subcommands or category == "slow" or row.name == "COMMAND"
@@ -161,7 +161,7 @@ def _dry_run(client: Client, argv: Argv) -> Reply:
 
 
 def _denials_here(service: Service, words: Argv) -> Sequence[bytes]:
-    """The last ones of this node, up to this count, as texts for ``_log``."""
+    """Return this node's newest ACL denials, up to the given count, encoded for ``_acl_log``."""
     now_s = time.monotonic()
     newest = list(service.access.denials)[::-1][: int(words[0])]
     return [

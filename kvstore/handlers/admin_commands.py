@@ -1,10 +1,10 @@
-"""STATUS, CLUSTER, MEMBER, FAILOVER and BACKUP.
+"""Cluster administration: STATUS, CLUSTER, MEMBER, FAILOVER and BACKUP.
 
-Any node answers about itself. Only the primary can change who belongs to the cluster.
+Any node reports on itself. Only the primary can change the membership.
 
-As in ``kvstore/handlers/server_commands.py`` each command is a function, called on the thread of the client
-that sent it. FUNCTIONS, at the end, has them by name, but for two: the answer to BACKUP is a stream,
-and ``kvstore/handlers/discovery_commands.py`` has CLUSTER, whose subcommands are those of Redis.
+The handlers follow the conventions of ``kvstore/handlers/server_commands.py``. Two are not in
+FUNCTIONS: BACKUP replies with a stream, and CLUSTER is dispatched by
+``kvstore/handlers/discovery_commands.py``, which has Redis' subcommands.
 """
 
 from __future__ import annotations
@@ -64,11 +64,11 @@ _Value = TypeVar("_Value")
 
 
 class NodeRole(StrEnum):
-    """The role of a node, in the words of its users."""
+    """A node's role, as users see it."""
 
     PRIMARY = "PRIMARY"
     SECONDARY = "SECONDARY"
-    CANDIDATE = "CANDIDATE"  # asks for votes: it knows of no primary
+    CANDIDATE = "CANDIDATE"  # campaigning: it knows no primary
     LEARNER = "LEARNER"  # holds the data, or is catching up; has no vote
     WITNESS = "WITNESS"  # votes and keeps the newest log; has no data
 
@@ -85,7 +85,7 @@ class NodeRole(StrEnum):
 
 
 def memory_trouble(store: KeyValueStore, settings: Settings) -> str:
-    """A warning if writes will soon be refused for want of memory, for a person; else ""."""
+    """Return a warning if writes are, or will soon be, refused for lack of memory; else ""."""
     limit = data_bytes_max(settings.memory_bytes_max)
     if not limit or store.memory_bytes < MEMORY_WARNING * limit:
         return ""
@@ -99,22 +99,22 @@ def memory_trouble(store: KeyValueStore, settings: Settings) -> str:
 
 
 def raft_trouble(status: NodeStatus) -> str:
-    """What Raft knows to be wrong, for a person."""
+    """Return Raft's current problem as human-readable text."""
     return f"{status.trouble}. See {manual.STRANDED}" if status.is_stranded else status.trouble
 
 
 def status(client: Client, argv: Argv) -> Reply:
-    """How this node is, as JSON."""
+    """STATUS: this node's state as JSON."""
     return json.dumps(_fields_of(client.service, client.service.node.status())).encode()
 
 
 def cluster(client: Client, argv: Argv) -> Reply:
-    """The same, and all members."""
+    """CLUSTER: like STATUS, plus all members."""
     return json.dumps(cluster_fields(client.service)).encode()
 
 
 def cluster_fields(service: Service) -> dict[str, object]:
-    """The answer to CLUSTER."""
+    """Return the fields of the reply to CLUSTER."""
     status = service.node.status()
     members = [_member_fields(member) for member in status.members]
     return _fields_of(service, status) | {"members": members}
@@ -137,7 +137,7 @@ def _fields_of(service: Service, status: NodeStatus) -> dict[str, object]:
 def waiting_fields(
     identity: Identity, waits_for: str, settings: Settings, started_s: float
 ) -> dict[str, object]:
-    """The answer to STATUS and CLUSTER while this node belongs to no cluster."""
+    """Return the STATUS and CLUSTER fields of a node that has not joined a cluster yet."""
     status = NodeStatus(identity, waits_for, is_witness=settings.witness)
     return _status_fields(status, KeyValueStore(), settings, started_s) | {"members": []}
 
@@ -187,7 +187,7 @@ def _status_fields(
         "program_level": PROGRAM.level,
         "memory_bytes": store.memory_bytes,
         "restorable_since_ms": restorable_since_ms,
-        "config_set": config_set or {},  # settings that hold at all nodes
+        "config_set": config_set or {},  # cluster-wide settings
         "uptime_seconds": round(time.monotonic() - started_s, 1),
         "version": PROGRAM.version,
     }
@@ -219,19 +219,19 @@ def _member_fields(status: MemberStatus) -> dict[str, object]:
 
 
 def address_fields(member: Member) -> dict[str, object]:
-    """Where clients reach a member."""
+    """Return a member's name and client address."""
     return {"node_id": member.node_id, "host": member.host, "port": member.port}
 
 
-# ---- What only the primary does ----------------------------------------------------------------
+# ---- Primary-only commands ----
 
 
 class OnlyPrimaryError(NotPrimaryError):
-    """Only the primary changes the cluster: ask there. Waiting at this node, or asking it again, is no use."""
+    """Only the primary can change the cluster. Waiting or retrying on this node is useless."""
 
 
 def _at_primary(change: Callable[[], Reply]) -> Reply:
-    """The reply of a change to the cluster. Raises OnlyPrimaryError at a secondary."""
+    """Run a cluster change. Raises OnlyPrimaryError on a secondary."""
     try:
         return change()
     except NotLeaderError as error:
@@ -274,7 +274,7 @@ def _identity_of(node: RaftNode) -> bytes:
 
 
 def _announce(node: RaftNode, newcomer: Member) -> None:
-    """Add a learner that will be started later. When it joins, it takes the place of this entry."""
+    """Add a learner that will be started later. It replaces this placeholder when it joins."""
     members = node.settled_membership()
     known = _named(members, newcomer.node_id)
     if known is not None and newcomer[2:5] == known[2:5]:  # host and ports
@@ -283,16 +283,16 @@ def _announce(node: RaftNode, newcomer: Member) -> None:
 
 
 def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
-    """Let in the node that asks for it; asking again does no harm.
+    """Add a node that asks to join. Idempotent.
 
-    A new node becomes a learner, and gets its vote when it has caught up. If its name belongs to a
-    member that does not live, that member has lost its data directory. It is removed first, so that
-    its vote never counts again. If the member lives, the newcomer needs another name.
+    A new node becomes a learner, and a voter once it has caught up. If its name belongs to a dead
+    member, that member has lost its data directory and is removed first, so that its vote never
+    counts again. If that member is alive, the newcomer needs another name.
 
-    For a node that is a member already, its new address is noted. But if another process is running
-    as the same member, one of the two has a copy of the other's data directory, and is refused.
+    For an existing member, the address is updated. But if another process is running as that
+    member, one of the two has a copied data directory, and the request is refused.
     """
-    node.settled_membership()  # raises if this node can't change the members, or not now
+    node.settled_membership()  # raises if this node can't change the membership now
     _dial_back(node, newcomer, boot_id)
     members = node.settled_membership()
     known = members.get(newcomer.member_id)
@@ -314,7 +314,7 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     if former is not None and not node.peers.is_alive(former.member_id):
         others = members.without_member(former.member_id)
         _check_newcomer(node, others, newcomer)
-        # Else the old directory, should it come back, could no longer help to make a majority.
+        # Otherwise the old directory, should it come back, could no longer help form a majority.
         if not others.has_quorum(
             {node.identity.member_id, *filter(node.peers.is_alive, others.voters)}
         ):
@@ -326,10 +326,11 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
 
 
 def _dial_back(node: RaftNode, newcomer: Member, boot_id: str) -> None:
-    """Raise BusyError unless the newcomer's own process listens where its peers would dial it.
+    """Raise BusyError unless the newcomer is reachable at its peer address and supports the cluster
+    level.
 
-    Otherwise it would be a member that never hears from a primary. The newcomer may ask again: a
-    firewall can be opened. It also needs a program that knows what the members have agreed on.
+    An unreachable member would never hear from a primary. The newcomer may retry, since a firewall
+    can be opened.
     """
     try:
         answer = node.peers.who_listens(newcomer)
@@ -337,13 +338,13 @@ def _dial_back(node: RaftNode, newcomer: Member, boot_id: str) -> None:
         found = getattr(error, "strerror", None) or str(error)
     else:
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
-            # Program 0.1.0 lets a connection wait while it joins.
+            # Version 0.1.0 leaves connections waiting while it joins.
             program = answer.program if isinstance(answer, Hello) else FIRST_PROGRAM
             if program.level >= (level := node.driver.machine.level):
                 return
             raise BusyError(
-                f"{newcomer.node_id} runs program {program.version} of level {program.level}, or does "
-                f"not answer in time; the members have agreed on level {level}: start a newer program"
+                f"{newcomer.node_id} runs version {program.version} of level {program.level}, or does "
+                f"not answer in time; the members have agreed on level {level}: start a newer version"
             )
         found = "another node answers"
     where = Address(newcomer.host, newcomer.peer_port)
@@ -360,7 +361,7 @@ def _add(node: RaftNode, members: Membership, newcomer: Member) -> None:
 
 
 def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> None:
-    """Raises BadRequestError if it can't be added to these, or BusyError if not yet."""
+    """Raise BadRequestError if the newcomer can't be added, or BusyError if not yet."""
     for member in members.members:
         if member[2:4] == newcomer[2:4] and member.witness != newcomer.witness:  # host and port
             its, flag = (
@@ -380,10 +381,10 @@ def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> No
 
 
 def move(node: RaftNode, moved: Member) -> None:
-    """Change the name and address under which a member is known. Raises KVError or RaftError.
+    """Change a member's name and address. Raises KVError or RaftError.
 
-    Learners are named after their addresses. If two have exchanged these, they exchange their names: no
-    two members may have the same one.
+    Learners are named after their addresses. If two have swapped addresses, they swap names too,
+    because names are unique.
     """
     members = node.settled_membership()
     changed = members.with_member(moved)
@@ -424,7 +425,7 @@ def _newcomer(
 
 
 def _parsed(parse: Callable[[str], _Value], text: str) -> _Value:
-    """A part of an address. The rules are those of the settings, because every node will dial it."""
+    """Parse part of an address by the same rules as the settings, because every node will dial it."""
     try:
         return parse(text)
     except ValueError as error:
@@ -452,7 +453,7 @@ def failover(client: Client, argv: Argv) -> Reply:
 
 
 def _fail_over(node: RaftNode, argv: Argv) -> Reply:
-    """``FAILOVER [TO node-id]``: another voter takes the lead; says which one, as JSON."""
+    """``FAILOVER [TO node-id]``: transfer leadership, and return the new primary as JSON."""
     if len(argv) == 1:
         primary = node.transfer_leadership(None)
     elif len(argv) == 3 and argv[1].upper() == b"TO":
@@ -472,9 +473,9 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
 
 
 def open_copy(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> SnapshotReader:
-    """The state with every write that was answered before, at any node. Raises KVError.
+    """Open a snapshot with every write acknowledged so far on any node. Raises KVError.
 
-    With ``whole`` it is what this node has, even if no majority is left.
+    With ``whole``, use whatever this node has, even without a majority.
     """
     try:
         if not whole:
@@ -493,14 +494,14 @@ def open_copy(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> 
 def backup(
     node: RaftNode, machine: StoreMachine, slots: Semaphore, *, whole: bool = False
 ) -> Generator[bytes]:
-    """A line of JSON, then the node's state in chunks. Each has its length before it; 0 ends them.
+    """Yield a JSON line, then the node's state in length-prefixed chunks, ending with length 0.
 
-    ``whole`` adds the rest of the node's log in the same way. Those entries may not be committed:
-    if the majority is lost, nobody knows. If no slot is free, or the disk has no room for the copy
-    that is sent, the answer is a line with the error.
+    ``whole`` appends the rest of the log in the same format. Those entries may be uncommitted:
+    without a majority, nobody knows. If no slot is free or the disk is too full for the copy, the
+    only output is an error line.
     """
     if not slots.acquire(blocking=False):
-        yield _refusal(BusyError("too many backups are under way: try again later"))
+        yield _refusal(BusyError("too many backups are in progress: try again later"))
         return
     try:
         yield from _backup(node, machine, whole=whole)
@@ -538,7 +539,7 @@ def _backup(node: RaftNode, machine: StoreMachine, *, whole: bool) -> Iterator[b
                 yield _CHUNK_LENGTH.pack(len(data)) + data
             yield _CHUNK_LENGTH.pack(0)
     except (IndexError, OSError) as error:
-        # The log was cut, or the disk can't be read. The receiver sees that the end is missing.
+        # The log was compacted, or the disk can't be read. The receiver notices the missing end.
         log.warning("a backup broke off: %s", error)
     finally:
         reader.close()

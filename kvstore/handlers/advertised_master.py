@@ -1,12 +1,12 @@
-"""The announced master: the node that Redis' clients are told of when they ask for the master.
+"""The advertised master: the node that Redis clients are told is the master.
 
-Every node serves every client (``Service.serves_all``), so clients need not know who leads. Some
-libraries close their connections at each new master, and send again what was under way. So the
-announced master stays when the leadership moves. It changes when that node dies, is cut off or leaves.
+Every node serves every client (``Service.serves_as_secondary``), so clients need not know the
+leader. Some libraries reconnect at each new master and resend what was in flight. So the advertised
+master stays when leadership moves, and changes only when that node dies, is partitioned or leaves.
 
-Its member id is one of the cluster's own texts. So all nodes name the same one, and INFO agrees with
-SENTINEL. The leader keeps the text: see ``Announcer``. Where secondaries refuse clients, and as long
-as a member runs an older version, the master is whoever leads.
+Its member id is a system key, so all nodes name the same one, and INFO agrees with SENTINEL. The
+leader maintains it: see ``MasterAdvertiser``. If secondaries refuse clients, or a member runs an
+older version, the master is the leader.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from raft.core.membership import MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 
-# A connection that merely broke is back within this time. If a process has died, its connections end
-# both ways. If one way is left, the other may take a handshake.
+# A connection that merely broke is back within this time. A dead process loses its connections in
+# both directions. If one direction is left, the other may need a handshake.
 DEAD_S: Final = 0.1
 CUT_OFF_S: Final = 1.0
-CHANGE_S: Final = 1.0  # until another master is announced, if there is a majority
+CHANGE_S: Final = 1.0  # until another master is advertised, given a majority
 
 
 def _member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None:
     return next((m for m in status.members if m.member.member_id == member_id), None)
 
 
-# ---- What clients are told -----------------------------------------------------------------------
+# ---- The clients' view ----
 
 
 def as_told(status: NodeStatus, announced: MemberId) -> NodeStatus:
-    """This status, as if the announced master led.
+    """Return the status as if the advertised master were the leader.
 
-    It stays as it is while nobody leads, because then nobody serves.
+    It is unchanged while there is no leader, because then no node serves.
     """
     master = _member(status, announced)
     leads_unsure = status.role is Role.LEADER and not status.is_serving
@@ -53,10 +53,10 @@ def as_told(status: NodeStatus, announced: MemberId) -> NodeStatus:
 
 
 def without_other_learners(status: NodeStatus) -> NodeStatus:
-    """This status without the learners that serve the programs of other machines.
+    """Return the status without other permanent learners, which serve only their local applications.
 
-    Clients connect to whatever they are told of. A firewall may hide such a machine, or it may be
-    switched off at night. Clients of a learner itself are told of it.
+    Clients connect to every node that they are told of, but such a machine may be behind a firewall
+    or off at night. A learner's own clients still see it.
     """
     me = status.identity.member_id
     return replace(
@@ -68,13 +68,13 @@ def without_other_learners(status: NodeStatus) -> NodeStatus:
 
 
 def told_status(service: Service) -> NodeStatus:
-    """How this node and its cluster are, for Redis' clients."""
+    """Return the node's status as Redis clients should see it."""
     status = without_other_learners(service.node.status())
     return as_told(status, service.signposts.master) if service.full_nodes_serve_all else status
 
 
 def settled_status(service: Service) -> NodeStatus:
-    """The same. If the master has just died, waits for the next one, for CHANGE_S at most."""
+    """Like ``advertised_status``, but wait up to CHANGE_S for a successor if the master has just died."""
     told = told_status(service)
     until_s = time.monotonic() + CHANGE_S
     if told.leader is not None:
@@ -90,19 +90,21 @@ def _has_live_master(service: Service, told: NodeStatus) -> bool:
     return told.leader is not None and service.node.peers.is_alive(told.leader.member_id)
 
 
-# ---- What the leader does ------------------------------------------------------------------------
+# ---- The leader's part ----
 
 
 class Announcer:
-    """Tells the leader when to announce itself."""
+    """Decides when the leader should advertise itself as master."""
 
     def __init__(self, service: Service, clock: Callable[[], float] = time.monotonic) -> None:
         self._service = service
         self._clock = clock
-        self._missing_since_s: float | None = None  # the announced master
+        self._missing_since_s: float | None = (
+            None  # since when the advertised master is unreachable
+        )
 
     def due(self) -> MemberId | None:
-        """This node's id if it leads and has to be announced now. Called again and again."""
+        """Return this node's id if it leads and should be advertised now. Called periodically."""
         service = self._service
         status = service.node.status()
         if not (service.serves_all and status.role is Role.LEADER and status.is_serving):

@@ -1,7 +1,8 @@
-"""CLIENT LIST, KILL and UNBLOCK: what a client can see of the others, and do to them, whichever node they are at.
+"""CLIENT LIST, KILL and UNBLOCK, which act on the clients of all nodes.
 
-The node that is asked checks the words, and then asks the others: see ``kvstore/service/cluster_query.py``. The rules
-for these functions are those of ``kvstore/handlers/server_commands.py``.
+The receiving node validates the arguments and then queries the others: see
+``kvstore/service/cluster_query.py``. The handlers follow the conventions of
+``kvstore/handlers/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from kvstore.service.service import Service
 
 Filter = Callable[[Client], bool]
 
-# Which clients Redis means by their type. This server's nodes have a port of their own.
+# Redis' client types. None is a "master", because peers use a separate port.
 _TYPES: Final[Mapping[bytes, Filter]] = {
     b"normal": lambda client: not (client.is_subscribed or client.replication.replica),
     b"pubsub": lambda client: client.is_subscribed,
@@ -40,11 +41,11 @@ def _has_type(text: bytes) -> Filter:
 
 # ---- LIST ----------------------------------------------------------------------------------------
 
-ROWS_TOGETHER: Final = 100  # take a millisecond. Then other threads get their turn.
+ROWS_TOGETHER: Final = 100  # about a millisecond's work, between yields to other threads
 
 
 def list_(client: Client, argv: Argv) -> Reply:
-    """CLIENT LIST. Without the clients of a node that does not answer: nobody hears of them anyway."""
+    """CLIENT LIST. The clients of a node that does not answer are omitted."""
     own = [*_rows(_listed(client.service, argv[2:]), {client: argv})]
     found = client.service.all_nodes.ask(_ROWS, *argv[2:], own=own).found
     return Verbatim(b"".join(chain.from_iterable(found)).decode())
@@ -78,7 +79,7 @@ def _parse_listed_id(text: bytes) -> int:
 
 
 def _rows(clients: Sequence[Client], requests: Mapping[Client, Argv]) -> Iterator[bytes]:
-    """A line for each, some together. ``requests`` has what they ask now, if that is known."""
+    """Yield the clients' lines in chunks. ``requests`` has their current commands, where known."""
     for start in range(0, len(clients), ROWS_TOGETHER):
         some = clients[start : start + ROWS_TOGETHER]
         rows = "".join(f"{each.describe(requests.get(each, ()))}\n" for each in some)
@@ -90,11 +91,11 @@ def _rows(clients: Sequence[Client], requests: Mapping[Client, Argv]) -> Iterato
 
 
 def kill(client: Client, argv: Argv) -> Reply:
-    """``CLIENT KILL ip:port``, or filters; the reply to those is how many clients it killed."""
+    """CLIENT KILL by ``ip:port``, or by filters, which replies with the number killed."""
     service = client.service
     if len(argv) == 3:
-        # Two clients can have this address if they are at different nodes. Both go: the wrong one connects
-        # again, while the right one would stay.
+        # Clients on different nodes can share this address. Kill both: the wrong one just
+        # reconnects.
         words: Argv = (b"ADDR", argv[2])
         own = _cut_off(_matching(service, words), asking=client)
         answers = service.all_nodes.ask(_KILL, *words, own=[b"%d" % own])
@@ -125,7 +126,7 @@ _KILL: Final = Question("KILL", _kill_here)
 
 
 def _cut_off(doomed: Sequence[Client], asking: Client | None = None) -> int:
-    """End these connections; returns how many."""
+    """Disconnect the clients, and return their number."""
     for each in doomed:
         if each is asking:
             each.is_leaving = True  # after this reply
@@ -135,7 +136,7 @@ def _cut_off(doomed: Sequence[Client], asking: Client | None = None) -> int:
 
 
 def _parse_filters(service: Service, argv: Argv) -> tuple[Argv, bool]:
-    """The filters without SKIPME, and whether the client that asks is spared."""
+    """Return the filters without SKIPME, and whether the caller is spared."""
     if len(argv) % 2:
         raise syntax_error()
     filters: list[bytes] = []
@@ -212,11 +213,11 @@ _FILTERS: Final[Mapping[bytes, Callable[[bytes], Filter]]] = {
 # ---- UNBLOCK -------------------------------------------------------------------------------------
 
 
-_ELSEWHERE, _UNBLOCKED, _DOES_NOT_WAIT = range(3)  # what a node says of a client
+_ELSEWHERE, _UNBLOCKED, _DOES_NOT_WAIT = range(3)  # a node's answer about a client
 
 
 def unblock(client: Client, argv: Argv) -> Reply:
-    """1 if the client waited: in WAIT, or for an element."""
+    """CLIENT UNBLOCK: returns 1 if the client was in WAIT or a blocking command."""
     check_words(argv, 4)
     how = argv[3].upper() if len(argv) == 4 else b"TIMEOUT"
     if how not in (b"TIMEOUT", b"ERROR"):

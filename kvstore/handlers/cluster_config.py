@@ -1,11 +1,11 @@
-"""CONFIG SET for all nodes: one text of the state has what was set, so new nodes have it too.
+"""Cluster-wide CONFIG SET. The values are in one system key, so new nodes get them too.
 
-Rule 1: the text wins over what a node was started with. That holds again when the name is taken out of the text,
-by ``CONFIG SET NAME default``.
-Rule 2: a value is checked at the node that is asked. Another one may run another version, or have less memory: if
-it can't use the value, it says so in its log, and goes on with its own.
+Rule 1: a cluster-wide value overrides the node's startup value, until ``CONFIG SET NAME default``
+removes it.
+Rule 2: a value is validated on the node that receives it. Another node may run another version or
+have less memory. If it can't use the value, it logs that and keeps its own.
 
-``follow`` runs on the thread that applies entries, the rest on those of clients.
+``apply_changes`` runs on the apply thread, the rest on client threads.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raft.core.errors import AskAgainError, NoLeaderError
 
 log = logging.getLogger(__name__)
 
-# The flags that are overruled by a setting of another name.
+# The flag that each of these settings overrides.
 _FLAGS: Final = {
     "maxmemory": "max-memory",
     "maxmemory-policy": "max-memory-policy",
@@ -34,7 +34,7 @@ _FLAGS: Final = {
 
 
 def _encode(values: Mapping[str, bytes]) -> bytes:
-    """Their text; "" if there are none."""
+    """Encode the values for the system key; empty if there are none."""
     rows = [(name.encode(), value) for name, value in sorted(values.items())]
     return encode_words(0, rows) if rows else b""
 
@@ -44,18 +44,18 @@ def _decode(text: bytes) -> dict[str, bytes]:
 
 
 def begin(service: Service) -> None:
-    """Put in force what holds at all nodes, now and whenever it changes. Called before the node starts."""
+    """Apply the cluster-wide settings, now and on every change. Called before the node starts."""
     names = FOR_ALL_NODES | FOR_THIS_NODE
     service.live_settings.own = {name: value_of(service, name) for name in names}
     service.machine.on_settings = partial(follow, service)
     follow(service)
-    if agreed := service.live_settings.agreed:  # also those of a backup that was restored
+    if agreed := service.live_settings.agreed:  # including those of a restored backup
         values = " ".join(f"{name}={printable(value)!r}" for name, value in agreed.items())
         log.info("CONFIG SET has set for all nodes: %s", values)
 
 
 def follow(service: Service, names: Collection[str] = ()) -> None:
-    """Put in force what has changed in the text, and what it says of these."""
+    """Apply the cluster-wide settings that have changed, and reapply ``names``."""
     live = service.live_settings
     with live.changing:
         with service.machine.lock:
@@ -67,7 +67,7 @@ def follow(service: Service, names: Collection[str] = ()) -> None:
 
 
 def _put(service: Service, name: str, value: bytes | None) -> None:
-    """Use the value on which all nodes have agreed; None: the one with which this node was started."""
+    """Apply a cluster-wide value, or this node's startup value if it is None."""
     own = service.live_settings.own.get(name)
     if own is None:
         log.warning("CONFIG SET %s has no effect here: this version does not know it", name)
@@ -78,9 +78,9 @@ def _put(service: Service, name: str, value: bytes | None) -> None:
     except ValueError as error:
         log.warning("this node can't use what CONFIG SET says of %s: %s", name, error)
         checked(service, name, own)()
-    except Exception:  # a bug: all nodes would end of it, and again after each restart
+    except Exception:  # a bug, which would otherwise crash all nodes after every restart
         log.exception("CONFIG SET %s has failed at this node", name)
-    # Once, and without the value: a node that starts may go through all that were set.
+    # Warn once, without the value: a starting node may replay every earlier value.
     origin = service.settings.origins.get(_FLAGS.get(name, ""))
     if origin and had_effect and value_of(service, name) != own:
         log.warning(
@@ -88,15 +88,16 @@ def _put(service: Service, name: str, value: bytes | None) -> None:
             *(origin, name, name),
         )
     elif origin and not had_effect and value is None:
-        # A node that starts may also warn of what was undone since, so the last line has to be true.
+        # A starting node may warn about a value that was later undone, so the last line must be
+        # true.
         log.info("%s has effect again: CONFIG SET %s was undone", origin, name)
 
 
 def change(service: Service, new: Mapping[str, bytes | None]) -> bool:
-    """Let these checked values hold at all nodes; None: each node's own. False: they do already.
+    """Set validated values on all nodes; None restores each node's own. Returns False if unchanged.
 
-    Returns when they are in force at this one. Raises NotYetKnownError as long as a member runs an older version,
-    or a RaftError.
+    Returns once they apply on this node. Raises NotYetKnownError while a member runs an older
+    version, or a RaftError.
     """
 
     def changed(text: bytes) -> bytes | None:
@@ -113,13 +114,13 @@ def change(service: Service, new: Mapping[str, bytes | None]) -> bool:
             f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
             "needs a majority of them. Start the missing nodes, then try again"
         ) from None
-    if not is_new:  # but this node may have another value since a member ran an older version
+    if not is_new:  # this node may still have a local value from when a member ran an older version
         follow(service, new)
     return is_new
 
 
 def forgotten_names(service: Service) -> list[str]:
-    """What CONFIG SET has changed at this node alone: it holds until the node stops."""
+    """Return the settings changed on this node only, which a restart would lose."""
     live = service.live_settings
     return [
         name

@@ -1,7 +1,7 @@
-"""CONFIG: reads and changes the settings.
+"""CONFIG GET, SET, REWRITE and RESETSTAT.
 
-``kvstore/handlers/config_parameters.py`` has the table of them. Flags and --config FILE (``kvstore/settings/config.py``)
-say what a node starts with.
+The parameter table is in ``kvstore/handlers/config_parameters.py``. Flags and --config FILE
+(``kvstore/settings/config.py``) give a node's startup values.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from kvstore.service.service import Service
 
 log = logging.getLogger(__name__)
 
-VALUE_BYTES_MAX: Final = 1024  # each node has all of them
+VALUE_BYTES_MAX: Final = 1024  # every node stores every value
 
 
 def _get(client: Client, argv: Argv) -> Reply:
-    """As in Redis, a name that is no pattern comes back as the client has written it."""
+    """CONFIG GET. As in Redis, a name that is not a pattern is echoed as the client spelled it."""
     found: dict[str, bytes] = {}
     for word in argv[2:]:
         name = printable(word).lower()
@@ -49,7 +49,7 @@ def _newer_name(name: str) -> str:
 
 
 def _set(client: Client, argv: Argv) -> Reply:
-    """All of the new values take effect, or none."""
+    """CONFIG SET. Either all new values take effect, or none."""
     service = client.service
     puts: dict[str, Put] = {}
     for_all: dict[str, bytes | None] = {}  # None: each node's own value
@@ -60,7 +60,8 @@ def _set(client: Client, argv: Argv) -> Reply:
             new = PARAMETERS[newer].complete(service, value)
             puts[newer] = checked(service, newer, new)
         except ValueError as error:
-            # Where "default" is a value as any other, as it is for proc-title-template, it means just that.
+            # If "default" is itself a valid value, as for proc-title-template, it is taken
+            # literally.
             own = service.live_settings.own.get(newer)
             if own is None or value.lower() != b"default":
                 raise _failed(name, str(error)) from None
@@ -76,7 +77,7 @@ def _set(client: Client, argv: Argv) -> Reply:
 
 
 def _change_everywhere(client: Client, new: Mapping[str, bytes | None]) -> bool:
-    """False: as long as a member runs an older version, each node has values of its own."""
+    """Set values on all nodes. Returns False if a member is too old, so that they must stay local."""
     try:
         if cluster_config.change(client.service, new):
             by = client.user.name if client.user else ""
@@ -112,7 +113,7 @@ def _failed(name: str, why: str) -> BadRequestError:
 
 
 def _reset_here(service: Service, words: Argv) -> Sequence[bytes]:
-    """The same figures begin anew as in Redis. So LATENCY keeps its spikes, and SLOWLOG its commands."""
+    """Reset the same statistics as Redis. LATENCY and SLOWLOG keep their entries."""
     replicas = service.replicas
     service.statistics.reset()
     service.saves.count = 0
@@ -133,7 +134,7 @@ def _reset_statistics(client: Client, argv: Argv) -> Reply:
 
 
 def _rewrite(client: Client, argv: Argv) -> Reply:
-    """There is nothing to write: what was set for all nodes is kept in any case."""
+    """CONFIG REWRITE: nothing to write, as cluster-wide settings are always persisted."""
     if names := cluster_config.forgotten_names(client.service):
         raise BadRequestError(
             f"{', '.join(names)}: the new value holds until this node stops. To keep it, set it where "
@@ -153,7 +154,7 @@ config: Final = Subcommands(
     Subcommand(
         "SET <name> <value> [<name> <value> ...]",
         -4,
-        "Changes settings, most of them at all nodes and for good. The value default undoes that.",
+        "Changes settings, most of them permanently and on all nodes. The value default undoes that.",
         _set,
     ),
     Subcommand(

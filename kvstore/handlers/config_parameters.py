@@ -1,7 +1,7 @@
-"""The settings under Redis' names: how each is read and changed at this node.
+"""The CONFIG parameter table: how each setting is read and changed, under its Redis name.
 
-``kvstore/service/redis_config.py`` has those that mean nothing here. ``kvstore/handlers/cluster_config.py``
-has a new value hold at all nodes.
+``kvstore/service/redis_config.py`` has those without effect here.
+``kvstore/handlers/cluster_config.py`` replicates new values to all nodes.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ SLOW_COMMANDS_MAX: Final = 100_000  # each takes up to four kilobytes
 
 
 class Parameter(NamedTuple):
-    """A row of the table."""
+    """One CONFIG parameter's getter and setter."""
 
     get: Callable[[Service], object]
-    # Checks a new value, and returns what puts it in force. Raises ValueError with the reason if it
-    # is wrong. None: the parameter can't change while the node runs.
+    # Validates a new value and returns a function that applies it, or raises ValueError. None: the
+    # parameter can't change at runtime.
     set: Callable[[Service, bytes], Put] | None = None
-    why_not: str = IMMUTABLE  # it can't change
-    # Adds the present rest to a new value that names only a part of the setting. Raises ValueError.
+    why_not: str = IMMUTABLE
+    # Merges a partial value with the current one. Raises ValueError.
     complete: Callable[[Service, bytes], bytes] = lambda service, text: text
 
 
 def _by_flag(get: Callable[[Service], object], flag: str) -> Parameter:
-    """One that has its value from the start on."""
+    """Return a read-only parameter that a flag sets at startup."""
     return Parameter(get, why_not=f"--{flag} sets it when the node starts")
 
 
@@ -119,7 +119,7 @@ def _set_spike_time(service: Service, text: bytes) -> Put:
 
 
 def _seconds(name: str) -> Parameter:
-    """A time of ``LiveSettings``."""
+    """Return a parameter for a duration field of ``RuntimeConfig``."""
 
     def change(service: Service, text: bytes) -> Put:
         return partial(setattr, service.live_settings, name, parse_number(text, 0, INT32_MAX))
@@ -127,7 +127,7 @@ def _seconds(name: str) -> Parameter:
     return Parameter(lambda s: getattr(s.live_settings, name), change)
 
 
-# Redis' names, by the levels of Python's logging. Redis has one more.
+# Redis' log levels, mapped to those of Python's logging. Redis has one more.
 _LOG_LEVELS: Final = {"debug": 10, "verbose": 15, "notice": 20, "warning": 30}
 
 
@@ -141,11 +141,11 @@ def _set_log_level(service: Service, text: bytes) -> Put:
 
 
 def _nothing() -> None:
-    """Nothing has to change."""
+    """Apply nothing."""
 
 
 def _keep(is_kept: object, why_not: str) -> Put:
-    """The new value is true already, or promises less than what is true. Raises ValueError if not."""
+    """Accept, as a no-op, a value that promises no more than is true. Otherwise raise ValueError."""
     if not is_kept:
         raise ValueError(why_not)
     return _nothing
@@ -209,14 +209,14 @@ def _set_read_only(service: Service, text: bytes) -> Put:
 
 
 def _primary(service: Service) -> str:
-    """As INFO and ROLE tell it; "" at the primary itself."""
+    """Return the master's address as in INFO and ROLE, or "" on the master."""
     status = told_status(service)
     primary = None if is_serving_primary(status) else known_primary(status)
     return f"{primary.host} {primary.port}" if primary else ""
 
 
 def _sure_replicas(service: Service) -> int:
-    """How many others have a write when it is answered."""
+    """Return how many other nodes have a write when it is acknowledged."""
     is_sure = service.settings.replication == "quorum"
     return sure_copies(service.node.membership) if is_sure else 0
 
@@ -238,7 +238,7 @@ def _set_save_points(service: Service, text: bytes) -> Put:
 
 
 def _ignored(name: str, form: Form, default: str) -> Parameter:
-    """It means nothing here. What tools set they may read again."""
+    """Return a parameter without effect, whose value tools can set and read back."""
 
     def check(service: Service, text: bytes) -> Put:
         return partial(service.live_settings.ignored.__setitem__, name, form(text))
@@ -258,7 +258,9 @@ _BUSY: Final = "busy-reply-threshold"
 
 
 def _set_busy_threshold(service: Service, text: bytes) -> Put:
-    """From when on a script makes others get BUSY, which none does here. Scripts may take as long, if it is more."""
+    """Set busy-reply-threshold. No client gets BUSY here, but a higher value extends the script
+    time limit.
+    """
     ms = parse_number(text, 0)
 
     def put() -> None:
@@ -296,7 +298,7 @@ _OWN: Final[dict[str, Parameter]] = {
     "loglevel": Parameter(_log_level, _set_log_level),
     "save": Parameter(_save_points, _set_save_points),
     _BUSY: Parameter(lambda s: s.live_settings.ignored.get(_BUSY, "5000"), _set_busy_threshold),
-    # These say what this store promises. Libraries ask for some whenever they connect.
+    # These report this store's guarantees. Libraries read some on every connect.
     "appendonly": Parameter(lambda s: _yes_or_no(not s.settings.in_memory), _set_durable),
     "appendfsync": Parameter(lambda s: s.settings.fsync, _set_fsync),
     "databases": Parameter(lambda s: s.store.databases.count),
@@ -355,7 +357,7 @@ PARAMETERS: Final[Mapping[str, Parameter]] = dict(
     sorted((_OWN | {older: _OWN[newer] for older, newer in NEWER_NAMES.items()}).items())
 )
 
-# What CONFIG SET says of these holds at all nodes, whatever each was started with.
+# CONFIG SET changes these on all nodes, overriding their startup values.
 FOR_ALL_NODES: Final = frozenset(
     (
         *("maxmemory", "maxmemory-policy", "notify-keyspace-events", "tracking-table-max-keys"),
@@ -364,19 +366,19 @@ FOR_ALL_NODES: Final = frozenset(
         *SETTABLE,
     )
 )
-# These are about one machine, so they hold at this node, until it stops: how many files it may open, what its
-# log says, and when it writes its own ``dump.rdb``, as SAVE and LASTSAVE are about that one too.
+# These concern one machine (its file limit, its log, its own ``dump.rdb``), so they apply to this
+# node only, until it stops.
 FOR_THIS_NODE: Final = frozenset(("maxclients", "loglevel", "save"))
 
 
 def value_of(service: Service, name: str) -> bytes:
-    """The value that is in force, as CONFIG GET shows it."""
+    """Return a parameter's value as CONFIG GET shows it."""
     return str(PARAMETERS[name].get(service)).encode()
 
 
 def checked(service: Service, name: str, value: bytes) -> Put:
-    """What puts a new value in force. Raises ValueError with the reason if it is wrong."""
+    """Validate a new value, and return the function that applies it. Raises ValueError."""
     change = PARAMETERS[name].set
     if change is None or value_of(service, name) == value:
-        return _nothing  # tools set what they have read
+        return _nothing  # tools write back what they have read
     return change(service, value)

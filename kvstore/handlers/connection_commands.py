@@ -1,6 +1,6 @@
-"""Commands about a connection, such as PING and CLIENT.
+"""Connection commands, such as PING, HELLO, SELECT and CLIENT.
 
-The rules for these functions are those of ``kvstore/handlers/server_commands.py``.
+The handlers follow the conventions of ``kvstore/handlers/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from kvstore.protocol.replies import (
 )
 from kvstore.service.client import Client
 
-# redis-py and Jedis keep what they read only if HELLO says this, or more (docs/adr/0025).
+# redis-py and Jedis enable client-side caching only from this version on (docs/adr/0025).
 HELLO_VERSION: Final = b"7.4.0"
 
 
@@ -54,9 +54,9 @@ def echo(client: Client, argv: Argv) -> Reply:
 def select(client: Client, argv: Argv) -> Reply:
     number, service = parse_database(argv[1]), client.service
     if service.settings.witness:
-        return OK  # clients say it before they ask where to go
+        return OK  # clients send it before they ask for the master
     if service.store.databases.count <= number < service.settings.databases:
-        # As ``HealthChecks`` soon would.
+        # The periodic health checks would do this soon anyway.
         service.proposals.add_databases(service.settings.databases)
     client.database = service.store.databases.check(number)
     return OK
@@ -134,7 +134,7 @@ def _hello_role(client: Client) -> bytes:
 # ---- CLIENT --------------------------------------------------------------------------------------
 
 
-NAME_BYTES_MAX: Final = 1024  # of a connection, which many lists keep a copy of
+NAME_BYTES_MAX: Final = 1024  # many lists keep a copy of a client's name
 
 
 def _checked_name(name: bytes) -> bytes:
@@ -180,7 +180,7 @@ def _unpause(client: Client, argv: Argv) -> Reply:
     return OK
 
 
-# How many replies are left out, this one among them.
+# How many replies each mode skips, including its own.
 _MUTED: Final = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}
 
 
@@ -212,7 +212,7 @@ client_: Final = Subcommands(
         tracking.redirection,
     ),
     Subcommand("ID", 2, "Returns the id of this connection.", lambda client, _: client.id),
-    Subcommand("INFO", 2, "Returns this connection's row of LIST.", _info),
+    Subcommand("INFO", 2, "Returns this connection's line of LIST.", _info),
     Subcommand(
         "KILL <ip:port>|<filter> <value> [<filter> <value> ...]",
         -3,

@@ -1,6 +1,6 @@
 """SLOWLOG, LATENCY, MONITOR and PFSELFTEST.
 
-The rules for these functions are those of ``kvstore/handlers/server_commands.py``.
+The handlers follow the conventions of ``kvstore/handlers/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvstore.state.slow_log import SlowCommand
 
 
 def monitor(client: Client, argv: Argv) -> Reply:
-    """The answer is a push, as everything that follows."""
+    """MONITOR. The reply is a push, like everything that follows."""
     client.service.feeds.monitors.add(client)
     return None
 
@@ -37,23 +37,23 @@ SLOW_SHOWN: Final = 10
 
 
 class _SlowCommands(NamedTuple):
-    """What one node has noted."""
+    """One node's answer to a slow log query."""
 
     leads: bool
-    own_count: int  # those of its own clients alone
-    log_count: int  # those of the log of the cluster, which all nodes may have noted
+    own_count: int  # entries that only this node has
+    log_count: int  # entries for replicated commands, which every node may have
     newest: Sequence[SlowCommand]
 
     @classmethod
     def decode(cls, words: Argv) -> _SlowCommands:
-        """From the word of ``_slow_here``."""
+        """Decode the answer of ``_local_slow_log``."""
         _, [(leads, own_count, log_count), *entries] = decode_words(*words)
         newest = [*map(SlowCommand.decode, entries)]
         return cls(leads == b"1", int(own_count), int(log_count), newest)
 
 
 def _slow_here(service: Service, words: Argv) -> Sequence[bytes]:
-    """The newest of each kind, up to this count; -1: all."""
+    """Return this node's newest local and replicated entries, up to the given count (-1: all)."""
     count = int(words[0])
     entries = service.machine.slow_log.entries.copy()
     own = [entry for entry in entries if not entry.index]
@@ -75,7 +75,9 @@ _FORGET_SLOW: Final = Question("FORGET SLOW", _forget_slow_here)
 
 
 def _ask_slow(client: Client, count: int) -> tuple[Sequence[_SlowCommands], _SlowCommands]:
-    """What all nodes have noted, and the one of them whose notes count for the log: the primary, if it answers."""
+    """Return all nodes' slow logs, and the one to use for replicated commands: the primary's if it
+    answers.
+    """
     found = client.service.all_nodes.ask(_SLOW, b"%d" % count).found
     answers = [_SlowCommands.decode(words) for words in found]
     return answers, next((each for each in answers if each.leads), answers[0])
@@ -95,7 +97,7 @@ def _slow_commands(client: Client, argv: Argv) -> Reply:
     entries = [
         entry for each in answers for entry in each.newest if not entry.index or each is primary
     ]
-    # The node that was asked for a write knows whose it was.
+    # Only the node that received a write knows its client.
     clients = {
         (entry.index, *entry.words): (entry.address.encode(), entry.client_name)
         for each in answers
@@ -131,7 +133,7 @@ slowlog: Final = Subcommands(
         "GET [<count>]",
         -2,
         "Shows the latest commands that kept a node busy for long; -1: all. Each has its number, Unix"
-        " time, microseconds, words, and the client's address and name.",
+        " time, microseconds, arguments, and the client's address and name.",
         _slow_commands,
     ),
     Subcommand("LEN", 2, "Returns how many there are.", _slow_count),
@@ -143,7 +145,7 @@ slowlog: Final = Subcommands(
 
 
 def _timers(client: Client) -> dict[bytes, Timer]:
-    """By the name of what they time."""
+    """Return the latency trackers by event name."""
     return {b"read": client.service.statistics.reads, b"write": client.service.statistics.writes}
 
 
@@ -179,7 +181,7 @@ def _histogram(client: Client, argv: Argv) -> Reply:
 
 
 def _cumulative(timer: Timer) -> dict[bytes, Reply]:
-    """How many requests took at most 1, 2, 4 ... microseconds, without the steps that add none."""
+    """Return the cumulative counts for 1, 2, 4 ... microseconds, omitting empty buckets."""
     sums = itertools.accumulate(timer.counts)
     return {b"%d" % 2**power: total for power, total in enumerate(sums) if timer.counts[power]}
 
@@ -201,7 +203,7 @@ def _advise(client: Client, argv: Argv) -> Reply:
 
 latency: Final = Subcommands(
     "LATENCY",
-    Subcommand("DOCTOR", 2, "Returns a report about this node, for people.", _advise),
+    Subcommand("DOCTOR", 2, "Returns a human-readable report about this node.", _advise),
     Subcommand(
         "HISTOGRAM [read|write ...]",
         -2,

@@ -1,18 +1,18 @@
-"""Where the master is: SENTINEL, and CLUSTER with subcommands.
+"""Master discovery: SENTINEL, and Redis' CLUSTER subcommands.
 
-To a Sentinel-aware client every node is a Sentinel, and all of them watch one master. To a
-Cluster-aware client the nodes are a Redis Cluster with one shard, which has all slots. The master is
-the announced one, or the primary: see ``kvstore/handlers/advertised_master.py``.
+To a Sentinel client, every node is a Sentinel that monitors one master. To a Cluster client, the
+nodes are a Redis Cluster with one shard that owns all slots. The master is the advertised one, or
+else the primary: see ``kvstore/handlers/advertised_master.py``.
 
-Rule 1: a node that leads names itself only while it can serve. Another one may lead by now.
-Rule 2: Sentinel's clients are told of replicas only if every node serves every client. They would
-read from one without saying READONLY first, and a secondary may refuse that. If there is no replica,
-most of them read from the master.
-Rule 3: the witness is a Sentinel, and nothing else. No list of replicas or of a cluster's nodes has it.
+Rule 1: a leader names itself only while it can serve, because it may have been deposed.
+Rule 2: Sentinel clients are told of replicas only if every node serves every client. They read from
+replicas without READONLY, which a secondary may refuse. With no replicas, most read from the
+master.
+Rule 3: the witness is only a Sentinel. It appears in no list of replicas or cluster nodes.
 
-The replies have the shapes of Redis 7.0. Pure functions make them from a status in which the master
-leads; the two tables at the end look that up. ``kvstore/server/retry.py`` holds a question
-while no primary is known.
+The replies match Redis 7.0. Pure functions build them from a status in which the master is the
+leader, and the two tables at the end supply that status. ``kvstore/server/retry.py`` holds a
+request while no primary is known.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raft.status import MemberStatus, NodeStatus
 
 log = logging.getLogger(__name__)
 
-REPLICA_CHANNEL: Final = b"+slave"  # where a Sentinel tells of each replica of a new master
+REPLICA_CHANNEL: Final = b"+slave"  # where a Sentinel announces each replica of a new master
 # The replies to these subcommands depend on who the primary is.
 _ABOUT_THE_PRIMARY: Final = frozenset(
     (
@@ -57,12 +57,12 @@ class NoQuorumError(KVError):
 
 
 def is_about_primary(argv: Argv) -> bool:
-    """Whether this question should wait while no primary is known."""
+    """Whether this subcommand should wait while no primary is known."""
     return len(argv) > 1 and argv[1].upper() in _ABOUT_THE_PRIMARY
 
 
 def known_primary(status: NodeStatus) -> Member | None:
-    """Who leads. None if nobody is known to, or if this node leads but can't serve now."""
+    """Return the leader, or None if it is unknown or is this node but can't serve now."""
     is_unsure = status.role is Role.LEADER and not status.is_serving
     return None if is_unsure else status.leader
 
@@ -73,7 +73,7 @@ def is_serving_primary(status: NodeStatus) -> bool:
 
 
 def redis_id(member_id: MemberId) -> str:
-    """A member's id, as long as Redis' ids are: 40 hex digits."""
+    """Pad a member id to the 40 hex digits of a Redis node id."""
     return f"{member_id:0<40}"
 
 
@@ -87,17 +87,17 @@ def _full(status: NodeStatus) -> list[MemberStatus]:
 
 
 def reached_secondaries(status: NodeStatus) -> list[MemberStatus]:
-    """The other members that have the data, as far as this node has a link to them."""
+    """Return the other data members that this node is connected to."""
     return [member for member in _full(status) if member.link == "up"]
 
 
 def sure_copies(members: Membership) -> int:
-    """How many voters beside the primary have a committed write for sure. The witness is no copy."""
+    """Return how many voters besides the primary must have a committed write, excluding the witness."""
     return max(0, members.quorum - 1 - (len(members.voters) - len(members.full.voters)))
 
 
 def offset_of(replica: MemberStatus, status: NodeStatus) -> int:
-    """How far a replica is. Only the node that leads knows that; others say what a majority has."""
+    """Return a replica's offset. Only the leader knows it; other nodes report the commit index."""
     return status.commit_index if replica.match_index is None else replica.match_index
 
 
@@ -107,7 +107,7 @@ def offset_of(replica: MemberStatus, status: NodeStatus) -> int:
 def masters(
     status: NodeStatus, service_name: str, *, has_replicas: bool
 ) -> list[dict[bytes, Reply]]:
-    """The master of this name, if it is known."""
+    """Return the SENTINEL MASTERS entry, if the master is known."""
     primary = known_primary(status)
     if primary is None:
         return []
@@ -122,13 +122,13 @@ def masters(
 
 
 def secondaries(status: NodeStatus) -> list[Reply]:
-    """The other members, as replicas of the master."""
+    """Return the other members, described as replicas of the master."""
     master = known_primary(status)
     return [] if master is None else [_secondary(other, master) for other in _others(status)]
 
 
 def _others(status: NodeStatus) -> list[MemberStatus]:
-    """All members that have the data, but the master."""
+    """Return all data members except the master."""
     return [each for each in _full(status) if not each.is_leader]
 
 
@@ -147,7 +147,7 @@ def _secondary(status: MemberStatus, master: Member) -> Reply:
 
 
 def sentinels(status: NodeStatus) -> Reply:
-    """All nodes but this one."""
+    """Return all other nodes, described as Sentinels."""
     me = status.identity.member_id
     return [_sentinel(m) for m in status.members if m.member.member_id != me]
 
@@ -158,7 +158,7 @@ def _sentinel(member: MemberStatus) -> Reply:
 
 
 def _instance(name: str, member: Member, flags: str) -> dict[bytes, Reply]:
-    """What a Sentinel says of any server. Clients expect every number as a string."""
+    """Return the fields that Sentinel reports for any server. Clients expect numbers as strings."""
     return {
         b"name": name.encode(),
         b"ip": member.host.encode(),
@@ -178,7 +178,7 @@ def _majority(status: NodeStatus) -> int:
 
 
 def check_quorum(status: NodeStatus) -> Reply:
-    """How many voters this node reaches. Raises NoQuorumError if they are no majority."""
+    """SENTINEL CKQUORUM. Raises NoQuorumError unless this node reaches a majority of voters."""
     usable = sum(1 for m in status.members if m.member.voter and _is_up(m))
     if usable < _majority(status):
         raise NoQuorumError(
@@ -193,19 +193,19 @@ def check_quorum(status: NodeStatus) -> Reply:
 
 
 class SwitchNews:
-    """Tells whoever listens at this node that there is another master, as a Sentinel does.
+    """Publishes +switch-master to local subscribers when the master changes, as a Sentinel does.
 
-    Some clients go on only then. As with Sentinels, each node tells its own listeners what it has
-    learnt itself, and hands nothing on.
+    Some clients continue only after that. As with Sentinel, each node publishes what it has seen
+    itself, and forwards nothing.
     """
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._seen = 0, ""  # how often the leader had changed, and who was announced
+        self._seen = 0, ""  # the leader change count and the advertised master
         self._address: Address | None = None  # of the last known master
 
     def look(self) -> None:
-        """Called again and again, by one thread."""
+        """Publish the events if the master has changed. Called periodically by one thread."""
         service, (changes, _) = self._service, self._seen
         seen = service.node.driver.leader_changes, service.signposts.master
         if seen == self._seen:
@@ -214,11 +214,11 @@ class SwitchNews:
         if (master := known_primary(status)) is None:
             return
         self._seen = seen
-        # Another node may have led since the last look, and somebody may have been sent there. If
-        # that one serves all the same, it does no harm.
+        # Another node may have led since the last call, and clients may have been sent there. That
+        # is harmless if it still serves them.
         is_back = seen[0] > changes + 1 and not service.full_nodes_serve_all
         new = Address(master.host, master.port)
-        # Clients that asked before this node knew a master wait for news of the first one too.
+        # Clients that asked before any master was known wait for an event about the first one too.
         old = self._address or new
         if new != self._address or is_back:
             log.info("announced to Redis clients master=%s", master.node_id)
@@ -239,7 +239,7 @@ class SwitchNews:
 
 
 def slots(status: NodeStatus) -> Reply:
-    """The one range of slots, with the master before the replicas. Raises NoPrimaryError."""
+    """Return the single slot range, with the master before the replicas. Raises NoPrimaryError."""
     return [[0, SLOTS - 1, *map(_address, _shard(status))]]
 
 
@@ -257,7 +257,7 @@ def _address(status: MemberStatus) -> Reply:
 
 
 def shards(status: NodeStatus) -> Reply:
-    """The same in the words of Redis 7. Raises NoPrimaryError."""
+    """Return the reply to CLUSTER SHARDS. Raises NoPrimaryError."""
     nodes: Reply = [
         {
             b"id": redis_id(each.member.member_id).encode(),
@@ -274,7 +274,7 @@ def shards(status: NodeStatus) -> Reply:
 
 
 def nodes(status: NodeStatus) -> Reply:
-    """A line for each member that has the data."""
+    """Return the reply to CLUSTER NODES: a line per data member."""
     return Verbatim("".join(f"{_node_line(status, each)}\n" for each in _full(status)))
 
 
@@ -311,7 +311,7 @@ def replicas(status: NodeStatus, wanted: str) -> Reply:
 
 
 def info(status: NodeStatus) -> Reply:
-    """The state of the cluster as text."""
+    """Return the reply to CLUSTER INFO."""
     is_ok = known_primary(status) is not None
     return _info(is_ok=is_ok, nodes_count=len(_full(status)), size=1, epoch=status.term)
 
@@ -332,7 +332,7 @@ def _info(*, is_ok: bool, nodes_count: int, size: int, epoch: int) -> Reply:
 
 
 def links(status: NodeStatus) -> Reply:
-    """Lists this node's connections to the others."""
+    """Return this node's connections to its peers."""
     return [
         {
             b"direction": b"to",
@@ -347,11 +347,11 @@ def links(status: NodeStatus) -> Reply:
     ]
 
 
-# ---- CLUSTER after all keys have moved to another store -------------------------------------------
+# ---- CLUSTER after a migration to another store ----
 
 
 def other_slots(shards: Sequence[Shard]) -> Reply:
-    """Its slots, so that clients go on there."""
+    """Return the target store's slots, so that clients continue there."""
     return [
         [s.first, s.last, *([n.host.encode(), n.port, n.id.encode(), {}] for n in s.nodes)]
         for s in shards
@@ -367,7 +367,7 @@ def _by_master(shards: Sequence[Shard]) -> dict[ShardNode, list[Shard]]:
 
 
 def other_shards(shards: Sequence[Shard]) -> Reply:
-    """The same in the words of Redis 7: a master stands there once, with all its ranges."""
+    """Return the target store's shards. Each master appears once, with all its ranges."""
     return [
         {
             b"slots": [slot for each in ranges for slot in (each.first, each.last)],
@@ -389,7 +389,7 @@ def other_shards(shards: Sequence[Shard]) -> Reply:
 
 
 def other_nodes(shards: Sequence[Shard], myself: str) -> Reply:
-    """A line for each of its nodes. The first one, ``myself``, is for the node that was asked."""
+    """Return a line per node of the target store, after ``myself`` for this node."""
     lines = [
         myself,
         *(line for master in _by_master(shards) for line in _other_lines(shards, master)),
@@ -423,7 +423,7 @@ def other_replicas(shards: Sequence[Shard], wanted: str) -> Reply:
 
 
 def other_info(shards: Sequence[Shard]) -> Reply:
-    """The state of the cluster that has the keys. This node counts as one of it."""
+    """Return CLUSTER INFO for the target store, counting this node as one of its nodes."""
     nodes = {node for shard in shards for node in shard.nodes}
     return _info(is_ok=True, nodes_count=len(nodes) + 1, size=len(_by_master(shards)), epoch=0)
 
@@ -434,14 +434,14 @@ _Function = Callable[[Client, Argv], Reply]
 
 
 def _told(reply: Callable[[NodeStatus], Reply]) -> _Function:
-    """The subcommand with this reply."""
+    """Return a handler that builds its reply from the advertised status."""
     return lambda client, argv: reply(settled_status(client.service))
 
 
 def _where_keys_are(
     here: Callable[[NodeStatus], Reply], elsewhere: Callable[[Sequence[Shard]], Reply]
 ) -> _Function:
-    """The subcommand with the first reply, or with the other one if another store has all keys."""
+    """Return a handler that uses ``here``, or ``elsewhere`` after a migration."""
 
     def answer(client: Client, argv: Argv) -> Reply:
         if shards := client.service.signposts.other_shards:
@@ -452,7 +452,7 @@ def _where_keys_are(
 
 
 def _if_ours(function: _Function) -> _Function:
-    """The subcommand, refused for any other service than this one."""
+    """Wrap a handler to reject any other service name."""
 
     def answer(client: Client, argv: Argv) -> Reply:
         if argv[2] != client.service.settings.service_name.encode():
@@ -596,7 +596,7 @@ _CLUSTER: Final = Subcommands(
 
 
 def _cluster(client: Client, argv: Argv) -> Reply:
-    """Without a subcommand, and in lines, this is a command of our own."""
+    """CLUSTER. Without a subcommand, or in the plain-text protocol, it is this store's own command."""
     if len(argv) == 1 or client.language == "lines":
         return admin_commands.cluster(client, argv)
     return _CLUSTER(client, argv)

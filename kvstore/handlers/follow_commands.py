@@ -1,4 +1,4 @@
-"""FOLLOW: the changes of keys, as they come. ``kvstore/feeds/change_feed.py`` tells them."""
+"""FOLLOW: streams key changes to a client. ``kvstore/feeds/change_feed.py`` sends them."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from kvstore.state.store import CHANGES_KEPT
 from kvstore.version import USERS_LEVEL
 
 _SINCE: Final = b"SINCE"
-PATTERNS_MAX: Final = 1000  # each is compared with keys that may concern its watcher
+PATTERNS_MAX: Final = 1000  # each is matched against the keys that may concern its watcher
 
 
 def follow(client: Client, argv: Argv) -> Reply:
-    """The answers are pushes, and so are the changes."""
+    """FOLLOW. The reply is a push, like the changes."""
     if client.watcher is not None:
         raise BadRequestError("this connection follows keys already: open another, or say RESET")
     form = Form.LINES if client.language == "lines" else Form(client.protocol)
@@ -30,9 +30,10 @@ def follow(client: Client, argv: Argv) -> Reply:
 def begin_to_follow(
     client: Client, patterns: Sequence[bytes], since: int | None, form: Form
 ) -> tuple[Watcher, int]:
-    """Who is to be told, and after which revision; 0: of all keys that there are, and then on.
+    """Return a watcher and the revision that it starts after. 0 means: send the current keys first.
 
-    ``since`` is what the client has said; None: nothing. It has an outbox. Raises KVError or a RaftError.
+    ``since`` is the client's SINCE, if any. The client must have an output buffer. Raises KVError
+    or a RaftError.
     """
     if len(patterns) > PATTERNS_MAX:
         raise TooLargeError(f"a client may follow {PATTERNS_MAX} patterns at most")
@@ -41,7 +42,7 @@ def begin_to_follow(
         service.proposals.change_text(
             CHANGES_KEPT, USERS_LEVEL, lambda text: None if text else b"yes"
         )
-    # So it begins after all that anybody has been told of.
+    # Start after everything that any client can have seen.
     service.node.read_barrier(may_follow=True)
     if moved_away := service.store.moved_away:
         raise moved_away
@@ -55,7 +56,7 @@ def begin_to_follow(
 
 
 def tell_changes(client: Client, watcher: Watcher, since: int) -> None:
-    """Tell them from now on. Sends what is there already, so it may wait. Raises KVError or OSError."""
+    """Start the watcher's stream. May block while sending the current keys. Raises KVError or OSError."""
     changes = client.service.feeds.changes
     if since == 0:
         since = changes.begin(None)
@@ -66,17 +67,19 @@ def tell_changes(client: Client, watcher: Watcher, since: int) -> None:
 
 
 def _parse(argv: Argv) -> tuple[Sequence[bytes], int | None]:
-    """The patterns, and after which revision; None: from now on. Raises BadRequestError."""
+    """Return the patterns and the SINCE revision, if any. Raises BadRequestError."""
     places = [at for at, word in enumerate(argv) if at > 1 and word.upper() == _SINCE]
     if not places:
         return argv[1:], None
     if places != [len(argv) - 2]:
-        raise BadRequestError("SINCE needs a revision behind it, and stands once, at the end")
+        raise BadRequestError(
+            "SINCE needs a revision after it, and may appear only once, at the end"
+        )
     return argv[1:-2], parse_since(argv[-1])
 
 
 def parse_since(word: bytes) -> int:
-    """A revision, or 0. Raises BadRequestError."""
+    """Parse a revision or 0. Raises BadRequestError."""
     since = canonical_int(word)
     if since is None or since < 0:
         raise BadRequestError("SINCE needs the revision up to which you know everything, or 0")

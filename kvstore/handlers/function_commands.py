@@ -1,8 +1,7 @@
-"""FUNCTION: the libraries whose functions FCALL calls.
+"""FUNCTION: manages the libraries whose functions FCALL calls.
 
-The process for scripts loads a library first, and tells which functions it has. Then the libraries of the
-cluster change by an entry of the log, unless another change has come before: as users do, see
-``kvstore/handlers/acl_commands.py``.
+The script worker first loads a library and reports its functions. The cluster's libraries are then
+updated by a compare-and-swap log entry, like users in ``kvstore/handlers/acl_commands.py``.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from kvstore.version import FUNCTIONS_LEVEL
 
 
 def _libraries(client: Client) -> list[Library]:
-    """Those of the cluster, with all that any client can know of."""
+    """Catch up, and return the cluster's libraries."""
     service = client.service
     service.proposals.catch_up()
     with service.machine.lock:
@@ -35,7 +34,7 @@ def _libraries(client: Client) -> list[Library]:
 
 
 def _change(client: Client, change: Callable[[list[Library]], Sequence[Library]]) -> None:
-    """Set the libraries to what ``change`` makes of them."""
+    """Replace the libraries with ``change(libraries)``."""
 
     def change_text(old: bytes) -> bytes | None:
         new = function_libraries.encode_libraries(change(function_libraries.decode_libraries(old)))
@@ -45,7 +44,7 @@ def _change(client: Client, change: Callable[[list[Library]], Sequence[Library]]
 
 
 def _loaded(client: Client, codes: Sequence[bytes]) -> list[Library]:
-    """What these are, after the process for scripts has loaded them. Raises KVError."""
+    """Load each library in the script worker, and return their descriptions. Raises KVError."""
     for code in codes:
         function_libraries.name_of(code)
     replies = run_job(client, [[b"FUNCTION", b"LOAD", code] for code in codes])
@@ -56,7 +55,7 @@ def _loaded(client: Client, codes: Sequence[bytes]) -> list[Library]:
 
 
 def _check_room(client: Client) -> None:
-    """Raise the error for what adds something, if there is no room for it."""
+    """Raise the out-of-memory or disk error if writes that add data are rejected."""
     if shortage := client.service.shortage():
         raise shortage
 
@@ -166,7 +165,7 @@ def _statistics(client: Client, argv: Argv) -> Reply:
 
 
 def _running_here(service: Service, words: Argv) -> Sequence[bytes]:
-    """The function that takes long on this node, if there is one: its milliseconds, and the words of its call."""
+    """Return the duration in ms and the argv of a long-running function on this node, if any."""
     run, took_s = service.scripts.present or ((), 0.0)
     for argv in run:
         if argv[0].upper() in (b"FCALL", b"FCALL_RO"):
@@ -178,7 +177,7 @@ _RUNNING: Final = Question("FUNCTION", _running_here, reads=True)
 
 
 def _running(client: Client, found: Sequence[Library]) -> Reply:
-    """The function that takes long, by the name that its library gave it; None if there is none."""
+    """Describe the long-running function, under its registered name, or return None."""
     names = {each.name.lower(): each.name for library in found for each in library.functions}
     for answer in client.service.all_nodes.ask(_RUNNING).found:
         if answer:  # of the primary

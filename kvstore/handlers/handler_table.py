@@ -1,6 +1,6 @@
-"""Which function does a command that is not about keys.
+"""Maps the name of each command that does not touch keys to its handler.
 
-Their rows are in ``kvstore/commands/server_table.py``.
+Their specs are in ``kvstore/commands/server_table.py``.
 """
 
 from __future__ import annotations

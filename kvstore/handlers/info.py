@@ -1,26 +1,20 @@
-"""INFO: figures under Redis' names.
+"""INFO and MEMORY STATS, with Redis' field names.
 
-Rule 1: each figure is true in Redis' meaning. What does not exist here is 0 if that is the truth, as for forks. All
-else is left out.
-Rule 2: this never asks another node, and takes no time for each key or client that a loop in C could not save:
-ioredis sends INFO at each connect. So only the sections that are wanted are made. It waits for CONFIG SET alone.
+Rule 1: every field has Redis' meaning. A feature that does not exist here is 0 if that is true, as
+for forks, and is omitted otherwise.
+Rule 2: INFO never queries another node, and does no per-key or per-client work in Python, because
+ioredis sends it on every connect. Only the requested sections are built. It waits only for CONFIG
+SET.
 
-Read on in ``info.py``, ``info.py`` and ``info.py``.
+Memory: ``used_memory`` is what ``--max-memory`` counts. Python does not expose its allocator, so
+there is no ``allocator_*``. Scripts run in a separate process, so there is no ``used_memory_lua``.
 
-Figures about memory, for INFO and MEMORY STATS.
+Replication: ``slave0`` and so on are the other members, and their offsets are log indexes.
+``attached_replica0`` and so on are this node's Redis replicas. Their offsets and ``repl_backlog_*``
+count bytes.
 
-``used_memory`` is what ``--max-memory`` counts. Python does not tell what its allocator holds, so there are no
-``allocator_*``. Scripts have a process of their own, so there is no ``used_memory_lua``.
-
-The section Replication of INFO.
-
-``slave0`` and so on are the other members, and offsets are indexes of the log. ``attached_replica0`` and so on
-are replicas of other makers at this node, and so is what ``repl_backlog_*`` is kept for: both count bytes.
-
-What has become of requests, in the sections Commandstats, Errorstats and Latencystats of INFO.
-
-Requests of the same kind are timed together, so a command has the mean time of its kind. There are percentiles of
-all reads and of all writes alone: those of a command can't be told.
+Commandstats and Latencystats: requests of the same kind are timed together, so a command reports
+the mean of its kind. Percentiles exist only for all reads and all writes.
 """
 
 from __future__ import annotations
@@ -65,7 +59,7 @@ _PERCENTILES: Final = {"p50": 500, "p99": 990, "p99.9": 999}
 
 
 def command_stats(service: Service) -> Mapping[str, object]:
-    """A row for each command that was sent, and one for all reads and all writes."""
+    """Return the Commandstats section: a line per command used, and one each for reads and writes."""
     statistics = service.statistics
     errors: Counter[str] = Counter()
     for (name, _), count in list(statistics.error_counts.items()):
@@ -102,7 +96,7 @@ def _timed(calls: int, usec: float) -> str:
 
 
 def latency_stats(service: Service) -> Mapping[str, object]:
-    """How long the fastest half, the fastest 99 % and so on have taken at most, in microseconds."""
+    """Return the Latencystats section: percentiles in microseconds."""
     timers = {"read": service.statistics.reads, "write": service.statistics.writes}
     return {
         f"latency_percentiles_usec_{kind}": ",".join(
@@ -114,7 +108,7 @@ def latency_stats(service: Service) -> Mapping[str, object]:
 
 
 def error_stats(service: Service) -> Mapping[str, object]:
-    """How many errors began with each word."""
+    """Return the Errorstats section: counts by error code."""
     errors = sorted(service.statistics.errors().items())
     return {f"errorstat_{word}": f"count={count}" for word, count in errors}
 
@@ -123,7 +117,9 @@ _NO_ID: Final = "0" * 40
 
 
 def replication(service: Service) -> Mapping[str, object]:
-    """By the announced master: ioredis compares this with what SENTINEL says."""
+    """Return the Replication section. It follows the advertised master, which ioredis compares with
+    SENTINEL.
+    """
     status = told_status(service)
     if is_serving_primary(status):
         others = reached_secondaries(status)
@@ -143,7 +139,7 @@ def replication(service: Service) -> Mapping[str, object]:
             "connected_slaves": 0,
         }
     return rows | {
-        # The data of this cluster has one history, and so one name.
+        # The cluster's data has one history, and so one id.
         "master_replid": redis_id(status.identity.cluster_id),
         "master_replid2": _NO_ID,
         "master_repl_offset": status.commit_index,
@@ -162,11 +158,11 @@ def _secondary(other: MemberStatus, status: NodeStatus) -> str:
 
 
 def _link(service: Service, status: NodeStatus, primary: Member | None) -> dict[str, object]:
-    """What a secondary says of its link to the master."""
+    """Return a secondary's ``master_*`` fields."""
     rows: dict[str, object] = {}
     if primary is not None:
         rows = {"master_host": primary.host, "master_port": primary.port}
-    # The announced master may not lead: then this node hears another one.
+    # The advertised master may not be the leader, which is the node that this one hears from.
     silent_s = {m.member: m.silent_s for m in status.members if m.silent_s is not None}
     heard_s = silent_s.get(primary, min(silent_s.values(), default=-1)) if primary else -1
     rows |= {
@@ -180,7 +176,7 @@ def _link(service: Service, status: NodeStatus, primary: Member | None) -> dict[
 
 
 def _attached_replicas(service: Service) -> dict[str, object]:
-    """Replicas of other makers at this node: the rows above are about the members."""
+    """Return the fields about this node's Redis replicas, as opposed to cluster members."""
     replicas, now_s = service.replicas, time.monotonic()
     attached, stream = replicas.attached, replicas.stream
     kept_bytes = 0 if stream is None else stream.kept_bytes
@@ -207,11 +203,10 @@ _TOTAL_BYTES: Final = physical_bytes()
 
 
 def memory(service: Service) -> Mapping[str, object]:
-    """The section Memory."""
     used_bytes, data_bytes = service.memory.used_bytes, service.store.memory_bytes
     peak_bytes = max(service.statistics.memory_peak_bytes, used_bytes)
     resident = resident_bytes()
-    # What the limit counts beside the data is the same from the start on.
+    # The overhead that the limit counts besides the data is constant.
     beside_bytes = used_bytes - data_bytes
     stream = service.replicas.stream
     backlog_bytes = 0 if stream is None else stream.kept_bytes
@@ -232,7 +227,7 @@ def memory(service: Service) -> Mapping[str, object]:
         "mem_fragmentation_bytes": resident - used_bytes,
         "mem_not_counted_for_evict": 0,
         "mem_replication_backlog": backlog_bytes,
-        "mem_total_replication_buffers": backlog_bytes,  # replicas are sent what is there
+        "mem_total_replication_buffers": backlog_bytes,  # replicas share the backlog
         "mem_clients_slaves": 0,
         "mem_cluster_links": 0,
         "active_defrag_running": 0,
@@ -257,23 +252,23 @@ def _scripts(service: Service) -> Mapping[str, object]:
 
 @lru_cache(maxsize=1)
 def _counts(text: bytes) -> tuple[int, int]:
-    """How many libraries this is, and how many functions they have."""
+    """Return the numbers of libraries and functions."""
     libraries = decode_libraries(text)
     return len(libraries), sum(len(library.functions) for library in libraries)
 
 
 def resident_bytes() -> int:
-    """The memory that this process takes, with all that is not data."""
+    """Return the process's resident set size."""
     try:
         _, pages, *_ = read_at_once("/proc/self/statm").split()
-    except OSError:  # no file can be opened now, or this is macOS: it has taken this at most
+    except OSError:  # out of file descriptors, or macOS: use the peak instead
         size = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return size << 10 if IS_LINUX else size
     return int(pages) * _PAGE_BYTES
 
 
 def read_at_once(path: str) -> bytes:
-    """A short text of the system, in a quarter of the time that a file of Python takes. Raises OSError."""
+    """Read a short system file, four times as fast as ``open``. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.read(fd, 4096)
@@ -282,7 +277,7 @@ def read_at_once(path: str) -> bytes:
 
 
 def _shown(name: str, size_bytes: int) -> Mapping[str, object]:
-    """A size, and the same for people."""
+    """Return a size field and its ``_human`` variant."""
     size, power = float(size_bytes), 0
     while size >= 1024 and power < len(_UNITS) - 1:
         size, power = size / 1024, power + 1
@@ -291,7 +286,7 @@ def _shown(name: str, size_bytes: int) -> Mapping[str, object]:
 
 
 def memory_stats(service: Service) -> dict[bytes, Reply]:
-    """MEMORY STATS, with those of Redis' figures that mean something here."""
+    """Return the reply to MEMORY STATS, with the Redis fields that apply here."""
     store, total_bytes = service.store, service.memory.used_bytes
     peak_bytes = max(service.statistics.memory_peak_bytes, total_bytes)
     return {
@@ -312,13 +307,13 @@ Section = Mapping[str, object]
 _RUN_ID: Final = secrets.token_hex(20)  # of this process
 _SYSTEM: Final = f"{platform.system()} {platform.release()} {platform.machine()}"
 _PROGRAM_PATH: Final = os.path.abspath(sys.argv[0])
-_LOOKS_PER_S: Final = 10  # at what is due: see ``service_actions`` of the server
+_LOOKS_PER_S: Final = 10  # see ``TCPServer.service_actions``
 _CLOCK_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 
 def info(client: Client, argv: Argv) -> Reply:
-    """The sections that are named, or those that matter most."""
-    if client.service.node.has_leader:  # else no CONFIG SET gets an answer soon
+    """INFO: the named sections, or the default ones."""
+    if client.service.node.has_leader:  # otherwise no CONFIG SET will be answered soon
         client.service.live_settings.wait_for_earlier(client.id)
     wanted = {arg.lower().decode(errors="replace") for arg in argv[1:]} or {"default"}
     parts = []
@@ -370,7 +365,7 @@ def _clients(service: Service) -> Section:
 
 
 def _persistence(service: Service) -> Section:
-    """About the ``dump.rdb`` that scripts ask for, and the log, which has everything at any time."""
+    """The ``rdb_*`` fields describe ``dump.rdb``, and the ``aof_*`` fields the Raft log."""
     saves = service.saves
     rows = {
         "loading": 0,
@@ -445,7 +440,7 @@ def _stats(service: Service) -> Section:
     }
 
 
-# No process is forked to save, no memory is moved, no thread of its own reads for clients, and so on.
+# This server does not fork to save, defragment memory, use I/O threads, and so on.
 _NEVER_HAPPENS: Final = (
     *("latest_fork_usec", "total_forks", "migrate_cached_sockets", "slave_expires_tracked_keys"),
     *("active_defrag_hits", "active_defrag_misses"),
@@ -469,7 +464,7 @@ def _cpu(service: Service) -> Section:
 
 
 def _main_thread(thread_id: int | None) -> Section:
-    """The same of the thread that does all quick work. Only Linux tells it."""
+    """Return the event loop thread's CPU time. Linux only."""
     try:
         text = read_at_once(f"/proc/self/task/{thread_id}/stat")
     except OSError:
@@ -523,5 +518,5 @@ _SECTIONS: Final[Mapping[str, Callable[[Service], Section]]] = {
     "Cluster": lambda service: {"cluster_enabled": 0},
     "Keyspace": _keyspace,
 }
-# These are shown if asked for, or with all others.
+# These are shown only by name, or with "all".
 _ON_REQUEST: Final = frozenset({"Commandstats", "Latencystats"})

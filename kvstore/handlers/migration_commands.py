@@ -1,6 +1,7 @@
-"""HANDOVER: how ``cluster_manager.py --action move`` brings all keys to another store.
+"""HANDOVER: the server side of ``cluster_manager.py --action move``, which migrates all keys.
 
-Each step is a text of the cluster, so it holds at all nodes, whoever leads. See ``kvstore/state/migration.py``.
+Each phase is stored in a system key, so it applies on all nodes across failovers. See
+``kvstore/state/migration.py``.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from kvstore.version import HANDOVER_LEVEL
 SCANNED_KEYS: Final = 1000
 READ_BYTES_MAX: Final = 1 << 20
 STOP_MS_MAX: Final = 10_000
-# Elements that clients have just taken may still go back. Mostly it is known at once.
+# How long to wait for unacknowledged pops, which may still be requeued. Most settle immediately.
 DELIVERIES_S: Final = 0.5
 
 
@@ -37,7 +38,7 @@ def _show(client: Client, argv: Argv) -> Reply:
     service.proposals.catch_up()
     with service.machine.lock:
         store = service.store
-        if store.agreement.level < HANDOVER_LEVEL:  # said now, and not after hours of copying
+        if store.agreement.level < HANDOVER_LEVEL:  # fail now, not after hours of copying
             raise NotYetKnownError.at(store.agreement.level, HANDOVER_LEVEL)
         fields = {
             "keys": len(store.databases[0]),
@@ -52,26 +53,26 @@ def _show(client: Client, argv: Argv) -> Reply:
 
 
 def _changed(client: Client, argv: Argv) -> Reply:
-    """From which revision on this node knows all changes, up to which, and the keys."""
+    """Return the revision range that this node has tracked, and the keys changed in it."""
     client.service.proposals.catch_up()
     since, revision, keys = client.service.changed_keys.after(parse_int(argv[2]))
     return [since, revision, keys]
 
 
 class _Held(NamedTuple):
-    """What some keys hold at one moment."""
+    """The values of some keys at one instant."""
 
-    strings: dict[bytes, bytes]  # that never expire, as most keys are
+    strings: dict[bytes, bytes]  # strings without expiry, as most keys are
     others: dict[bytes, int]  # with the reply to PEXPIRETIME
-    frozen: Keyspace  # has the others
-    left: list[bytes]  # names whose turn comes later: it would be too much at once
+    frozen: Keyspace  # holds the values of ``others``
+    left: list[bytes]  # names beyond the size limit, to request again
 
     def encode(self) -> list[Reply]:
-        """To be called without the store lock.
+        """Encode the reply. Call it without the store lock.
 
-        The strings are two texts, which are read in no time: the lengths of all names and then of all
-        values, and these themselves. A row for each of the others has its name, what it holds and when
-        it expires in Unix time. A string is as it is there; anything else stands in a list, as a DUMP.
+        The strings are two blobs, which are fast to parse: the lengths of all names and then all
+        values, followed by the data. Each other key has a row with its name, value and expiry in
+        Unix time. There, a string is inline, and any other type is a DUMP payload in a list.
         """
         words = [*self.strings, *self.strings.values()]
         lengths = struct.pack(f">{len(words)}I", *map(len, words))
@@ -107,7 +108,7 @@ def _read(client: Client, argv: Argv) -> Reply:
 
 
 def _scan(client: Client, argv: Argv) -> Reply:
-    """The next keys as READ tells them, also if another store has them. The next cursor comes first."""
+    """Return the next cursor, and the next keys as in READ. Works after the migration too."""
     service = client.service
     service.proposals.catch_up()
     service.machine.sort_keys(0)
@@ -136,7 +137,7 @@ def _read_value(keys: Keyspace, name: bytes) -> Reply:
 
 
 def _stop(client: Client, argv: Argv) -> Reply:
-    """No write is done from now on, until the time is over. The reply names this stop, for FINISH."""
+    """Stop all writes for the given time. The reply identifies this stop for FINISH."""
     service, duration_ms = client.service, parse_int(argv[2])
     if not 0 < duration_ms <= STOP_MS_MAX:
         raise BadRequestError(f"writes can stop for 1 to {STOP_MS_MAX} ms")
@@ -147,13 +148,14 @@ def _stop(client: Client, argv: Argv) -> Reply:
         last = Handover.decode(old)
         if last is not None and last.is_done:
             raise BadRequestError("all keys have moved already")
-        # The text of one that has ended is there until the next entry of the log.
+        # An expired stop stays in the system key until the next log entry.
         if last is not None and not last.has_ended(service.node.cluster_clock.now_ms()):
             raise BusyError("writes have stopped already")
         name = Handover(service.node.cluster_clock.now_ms() + duration_ms).encode()
         return name
 
-    # So clients wait, and get no error. The text is for those that have not heard of the pause.
+    # The pause makes clients wait instead of fail. The system key covers nodes that missed the
+    # pause.
     service.pause_clients(duration_ms, only_writes=True)
     try:
         service.proposals.change_text(HANDOVER, HANDOVER_LEVEL, stop)
@@ -165,7 +167,7 @@ def _stop(client: Client, argv: Argv) -> Reply:
 
 
 def _await_deliveries(service: Service) -> None:
-    """Return when no element can go back any more. Raises BusyError."""
+    """Wait until no element can be requeued. Raises BusyError on timeout."""
     until_s = time.monotonic() + DELIVERIES_S
     while service.store.deliveries:
         if time.monotonic() > until_s:
@@ -175,7 +177,7 @@ def _await_deliveries(service: Service) -> None:
 
 
 def _finish(client: Client, argv: Argv) -> Reply:
-    """From now on the keys are where this JSON says, unless writes have gone on since this stop."""
+    """Redirect all keys to the given shards, unless writes have resumed since the named stop."""
     try:
         done = Handover(shards=parse_shards(argv[3])).encode()
     except ValueError as error:
@@ -184,7 +186,7 @@ def _finish(client: Client, argv: Argv) -> Reply:
     def finish(old: bytes) -> bytes | None:
         if old == done:
             return None  # an earlier attempt has done it
-        if old != argv[2]:  # the stop of another command says nothing about what this one has seen
+        if old != argv[2]:  # a different stop says nothing about what this caller has copied
             raise MismatchError("there were more writes in the meantime, so all keys stay here", 0)
         return done
 
@@ -200,7 +202,7 @@ def _end(client: Client, argv: Argv) -> Reply:
 
 
 def _end_stop(service: Service) -> None:
-    """Let writes go on, unless the keys have moved."""
+    """Allow writes again, unless the keys have migrated."""
     service.proposals.change_text(
         HANDOVER, HANDOVER_LEVEL, lambda old: b"" if _is_stop(old) else None
     )

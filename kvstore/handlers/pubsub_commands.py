@@ -1,7 +1,8 @@
-"""SUBSCRIBE and its relatives, PUBLISH, PUBSUB.
+"""Pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB.
 
-One function for each, as in ``kvstore/handlers/server_commands.py``. Those of SUBSCRIBE answer by pushes, a
-confirmation for each channel, and return None. ``kvstore/feeds/pubsub.py`` knows who listens to what.
+The handlers follow the conventions of ``kvstore/handlers/server_commands.py``. Subscribing commands
+reply with one push per channel, and return None. ``kvstore/feeds/pubsub.py`` tracks the
+subscriptions.
 """
 
 from __future__ import annotations
@@ -112,7 +113,10 @@ SUBSCRIPTIONS: Final = {
 
 
 def refusal(client: Client, command: Command, argv: Argv) -> BadRequestError | None:
-    """Why a client may not say this while it listens: in RESP2 a reply could be taken for a message."""
+    """Return the error for a command that a subscribed or monitoring client may not send.
+
+    In RESP2, its reply could be mistaken for a message.
+    """
     is_monitor = client in client.service.feeds.monitors
     if is_monitor and command.flags & {"read", "write", "script", "primary"}:
         return BadRequestError("Replica can't interact with the keyspace")

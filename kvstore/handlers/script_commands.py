@@ -1,6 +1,6 @@
-"""SCRIPT, and what else the process that runs scripts has to do at once.
+"""The SCRIPT command, and helpers that run a request in the script worker synchronously.
 
-EVAL, FCALL and their relatives take the road of all requests for the store: ``kvstore/server/operations.py``.
+EVAL, EVALSHA and FCALL take the normal request path: ``kvstore/server/operations.py``.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ def run_job(
     run: Sequence[Argv],
     submit: Callable[[Sequence[Job]], None] | None = None,
 ) -> Sequence[Reply]:
-    """The replies to commands that are done together.
+    """Run commands as one script request, and wait for their replies.
 
-    ``submit`` has them done, if not the service. Raises KVError or RaftError.
+    ``submit`` replaces ``Service.run_scripts``. Raises KVError or RaftError.
     """
     if client.language == "lines":
         raise BadRequestError(NOT_IN_LINES)
@@ -53,7 +53,7 @@ def run_job(
 
 
 def answer_in(reply: Reply) -> bytes:
-    """What the process for scripts has answered. Raises its KVError."""
+    """Return the bulk string in a script worker's reply, or raise its error."""
     assert isinstance(reply, EncodedReply)
     parser = ReplyParser()
     parser.feed(reply.data)
@@ -68,7 +68,7 @@ def answer_in(reply: Reply) -> bytes:
 
 
 def _load(client: Client, argv: Argv) -> Reply:
-    """The process for scripts compiles it first. Then all nodes get it, by an entry of the log."""
+    """SCRIPT LOAD: compile the script in the worker, then replicate it through the log."""
     service, code = client.service, argv[2]
     if not _is_shared(service):
         if service.node.is_leader:
@@ -84,17 +84,17 @@ def _load(client: Client, argv: Argv) -> Reply:
 
 
 def _compile(client: Client, code: bytes) -> None:
-    """Raises KVError if this is no script."""
+    """Raise KVError if the script does not compile."""
     answer_in(run_job(client, [[b"SCRIPT", b"LOAD", code]])[0])
 
 
 def _is_shared(service: Service) -> bool:
-    """Whether all members know that the state has scripts."""
+    """Whether the cluster level allows loaded scripts in the replicated state."""
     return service.store.agreement.level >= LOADED_SCRIPTS_LEVEL
 
 
 def _for_room(store: KeyValueStore, size_bytes: int) -> Iterator[tuple[bytes, bytes]]:
-    """Deletes the scripts that were loaded first, if there are too many for one more of this size."""
+    """Yield deletions of the oldest loaded scripts until one more of this size fits."""
     count, size_bytes = len(store.scripts) + 1, sum(store.scripts.values()) + size_bytes
     for sha, its_bytes in store.scripts.items():
         if count <= SCRIPTS_MAX and size_bytes <= SCRIPTS_BYTES_MAX:
@@ -106,7 +106,7 @@ def _for_room(store: KeyValueStore, size_bytes: int) -> Iterator[tuple[bytes, by
 def _change_loaded(
     service: Service, texts: Callable[[KeyValueStore], Iterable[tuple[bytes, bytes]]]
 ) -> None:
-    """Set these texts of the state, each unless another client was faster."""
+    """Set these system keys, each unless another client changed it first."""
     with service.machine.lock:
         store = service.store
         changes = [
@@ -119,7 +119,7 @@ def _change_loaded(
 
 
 def _exists_here(service: Service, words: Argv) -> Sequence[bytes]:
-    """Which of these came with EVAL. The primary gets each of them, so it can tell for all nodes."""
+    """Report which scripts came with EVAL. Only the primary answers, as it has seen them all."""
     cache = service.scripts.cache
     return [b"%d" % (service.node.is_leader and cache.kept(sha) is not None) for sha in words]
 
@@ -159,7 +159,7 @@ def check_flush(text: str, argv: Argv) -> None:
 
 
 def kill(client: Client, argv: Argv) -> Reply:
-    """SCRIPT KILL and FUNCTION KILL, for what the primary runs."""
+    """SCRIPT KILL and FUNCTION KILL: stop the script that is running on the primary."""
     service = client.service
     is_known = service.store.agreement.level >= KILL_LEVEL
     if service.node.is_leader or not (service.serves_all and is_known):

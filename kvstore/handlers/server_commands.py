@@ -1,10 +1,11 @@
-"""Commands about the server, such as COMMAND and SAVE.
+"""Server commands, such as COMMAND, SAVE and ROLE.
 
-One function for each, which gets the client and its request, and returns the reply or raises it as
-a KVError. It runs on that client's own thread, so it may wait. If it raises the NoLeaderError of
-``raft``, it is called again as soon as there is a primary (``kvstore/server/retry.py``).
+A handler takes the client and ``argv``, and returns the reply or raises a KVError. It runs on the
+client's own thread, so it may block. If it raises Raft's NoLeaderError, it is called again once
+there is a primary (``kvstore/server/retry.py``).
 
-FUNCTIONS, at the end, has them by name. Their syntax is in ``kvstore/commands/server_table.py``.
+FUNCTIONS, at the end, maps command names to handlers. Their syntax is in
+``kvstore/commands/server_table.py``.
 """
 
 from __future__ import annotations
@@ -48,14 +49,14 @@ def time_(client: Client, argv: Argv) -> Reply:
 
 
 def _public(client: Client) -> list[Command]:
-    """The commands that exist in this client's language."""
+    """Return the specs of the commands available in this client's protocol."""
     return [registry.COMMANDS[name] for name in registry.help_rows(client.language or "resp")]
 
 
 def _named(client: Client, argv: Argv) -> list[str]:
-    """The names behind COMMAND INFO or DOCS. Raises TooLargeError."""
+    """Return the command names given to COMMAND INFO or DOCS. Raises TooLargeError."""
     names_max = len(_public(client))
-    if len(argv) - 2 > names_max:  # each name may make a row of a hundred bytes
+    if len(argv) - 2 > names_max:  # each name can produce a hundred bytes of reply
         raise TooLargeError(f"COMMAND INFO and DOCS may name {names_max} commands at most")
     return [word.upper().decode(errors="replace") for word in argv[2:]]
 
@@ -67,7 +68,7 @@ def _rows(client: Client, argv: Argv) -> Reply:
 
 
 def _row(command: Command) -> Reply:
-    """Without Redis' tips, key specifications and subcommands, which are its last three columns."""
+    """Return a COMMAND INFO entry. Tips, key specifications and subcommands are left empty."""
     belongs_to = categories_of(command)
     return [
         _name(command),
@@ -84,7 +85,7 @@ def _name(command: Command, subcommand: str = "") -> bytes:
 
 
 def _flags(command: Command) -> list[str]:
-    """What is true of a command, in Redis' words and order."""
+    """Return a command's flags, in Redis' names and order."""
     own = command.flags
     is_script, is_transaction = "script" in own, command.group == "transactions"
     is_free = "no_auth" in own
@@ -118,7 +119,7 @@ def _docs(client: Client, argv: Argv) -> Reply:
 
 
 def _doc(command: Command) -> Reply:
-    # All arguments as one: redis-cli shows it in its help as it stands here.
+    # All arguments as one, which redis-cli prints verbatim in its help.
     _, _, text = command.usage.partition(" ")
     return {
         b"summary": command.summary.encode(),
@@ -139,7 +140,7 @@ def _names(client: Client, argv: Argv) -> Reply:
 
 
 def _filter(words: Argv) -> Callable[[Command, str], bool]:
-    """Which commands and subcommands COMMAND LIST is to name."""
+    """Return the predicate for COMMAND LIST's FILTERBY clause."""
     if not words:
         return lambda command, word: True
     if len(words) != 3 or words[0].upper() != b"FILTERBY":
@@ -156,7 +157,7 @@ def _filter(words: Argv) -> Callable[[Command, str], bool]:
 
 
 def _keys_of(argv: Argv) -> tuple[Command, list[bytes]]:
-    """The command behind COMMAND GETKEYS, and its keys."""
+    """Return the spec and the keys of the command given to COMMAND GETKEYS."""
     try:
         row = registry.lookup(argv[2:])
     except BadRequestError:
@@ -221,7 +222,7 @@ def help_(client: Client, argv: Argv) -> Reply:
     }
 
 
-# ---- What Redis' tools ask -----------------------------------------------------------------------
+# ---- Commands that Redis' tools use ----
 
 
 def save(client: Client, argv: Argv) -> Reply:
@@ -237,7 +238,7 @@ def bgsave(client: Client, argv: Argv) -> Reply:
 
 
 def bgrewriteaof(client: Client, argv: Argv) -> Reply:
-    """There is nothing to do: the log has everything, and is cut by itself."""
+    """BGREWRITEAOF: nothing to rewrite, as the log is complete and compacts itself."""
     _ensure_saved(client)
     return SimpleString("Background append only file rewriting started")
 
@@ -248,12 +249,12 @@ def lastsave(client: Client, argv: Argv) -> Reply:
 
 
 def _catch_up(client: Client) -> None:
-    """What was answered before, at any node, is to be in the file that is written now."""
+    """Apply every write acknowledged on any node, so that the next save includes it."""
     _ensure_saved(client)
     try:
         client.service.node.read_barrier(may_follow=True)
-    except RaftError as error:  # it may be called again: see above
-        client.service.saves.trouble = str(error)  # scripts may look at INFO alone
+    except RaftError as error:  # the handler may be retried: see the module docstring
+        client.service.saves.trouble = str(error)  # backup scripts may check only INFO
         if isinstance(error, AskAgainError) or not isinstance(error, NoLeaderError):
             raise
         raise NoLeaderError(
@@ -266,11 +267,11 @@ def _catch_up(client: Client) -> None:
 def _ensure_saved(client: Client) -> None:
     _check_disk(client)
     if client.service.settings.fsync == "no":
-        os.sync()  # until now only the operating system has it
+        os.sync()  # the data is only in the page cache so far
 
 
 def _check_disk(client: Client) -> None:
-    """Raises BadRequestError if this node uses no disk."""
+    """Raise BadRequestError if this node runs without a disk."""
     if client.service.settings.in_memory:
         raise BadRequestError(
             "this node keeps all in memory (--in-memory): use cluster_manager.py --action backup"
@@ -279,10 +280,10 @@ def _check_disk(client: Client) -> None:
 
 def _diagnose_memory(client: Client, argv: Argv) -> Reply:
     trouble = client.service.shortage()
-    return Verbatim(f"{trouble or 'There is room. INFO memory has the figures.'}\n")
+    return Verbatim(f"{trouble or 'There is enough memory. INFO memory has the figures.'}\n")
 
 
-# All of MEMORY that is not about a key: see ``Command.of_node``.
+# The MEMORY subcommands that take no key. They run locally.
 memory: Final = Subcommands(
     "MEMORY",
     Subcommand("DOCTOR", 2, "Says whether there is enough memory.", _diagnose_memory),
@@ -335,7 +336,7 @@ def replconf(client: Client, argv: Argv) -> Reply:
         elif (option.lower(), value.lower()) == (b"capa", b"rdb-channel-repl"):  # from Redis 8 on
             client.replication.dialect = Dialect.REDIS_7_4
         elif option.lower() == b"version" and (canonical_int(value.partition(b".")[0]) or 0) >= 9:
-            client.replication.dialect = Dialect.VALKEY_9  # only Valkey tells its version
+            client.replication.dialect = Dialect.VALKEY_9  # only Valkey reports its version
     return OK
 
 

@@ -1,7 +1,7 @@
-"""Commands with subcommands, such as CONFIG.
+"""Dispatch for commands with subcommands, such as CONFIG.
 
-Each has a table with a row for each subcommand. HELP, the check of the number of words, and Redis'
-errors for wrong ones follow from it.
+Each such command has a table of subcommands, which drives HELP, the arity check and Redis' error
+messages.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from kvstore.service.client import Client
 
 
 def check_words(argv: Argv, words_max: int) -> None:
-    """Raise Redis' error for too many words: a negative arity says only how many there are at least."""
+    """Raise Redis' error for too many arguments. A negative arity gives only the minimum."""
     if len(argv) > words_max:
         raise wrong_subcommand(argv)
 
 
 class Subcommand(NamedTuple):
-    """One row: ``arity`` counts as in the command table, with the command's own name."""
+    """A subcommand's spec and handler. ``arity`` includes the command name, as in the command table."""
 
     usage: str
     arity: int
@@ -31,7 +31,7 @@ class Subcommand(NamedTuple):
 
 
 class Subcommands:
-    """A command that does what its subcommand says."""
+    """A command handler that dispatches on the subcommand."""
 
     def __init__(self, name: str, *rows: Subcommand) -> None:
         self._name = name
@@ -39,11 +39,10 @@ class Subcommands:
 
     @property
     def words(self) -> list[str]:
-        """The names of the subcommands."""
         return [word.decode() for word in self._rows]
 
     def __call__(self, client: Client, argv: Argv) -> Reply:
-        """The reply to ``argv``, which has two words at least. Raises KVError."""
+        """Run the subcommand in ``argv[1]``. Raises KVError."""
         word = argv[1].upper()
         row = self._rows.get(word)
         if row is None and word == b"HELP":

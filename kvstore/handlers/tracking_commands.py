@@ -1,6 +1,7 @@
-"""CLIENT TRACKING and what belongs to it. ``kvstore/feeds/tracking/tracker.py`` tells the clients.
+"""CLIENT TRACKING, CACHING, GETREDIR and TRACKINGINFO.
 
-The rules for these functions are those of ``kvstore/handlers/server_commands.py``, the errors Redis'.
+The handlers follow the conventions of ``kvstore/handlers/server_commands.py``, with Redis' error
+texts. ``kvstore/feeds/tracking/tracker.py`` sends the invalidations.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ def _parse_mode(argv: Argv) -> Mode:
 
 
 def _check_target(service: Service, client_id: int) -> None:
-    """Raise an error if no node has the client that is to be told."""
+    """Raise an error if no node has the REDIRECT target."""
     if not client_id or client_id in service.clients:
         return
 
@@ -96,7 +97,7 @@ _TARGET: Final = Question("TARGET", _target_here)
 
 
 def _check(client: Client, mode: Mode) -> None:
-    """Raise an error if these options do not go together, or not with what the client has said before."""
+    """Raise an error if the options conflict with each other or with the client's current mode."""
     if client.language == "lines":
         raise BadRequestError("CLIENT TRACKING needs Redis' protocol: use redis-cli")
     if mode.prefixes and not mode.broadcasts:
@@ -120,7 +121,7 @@ def _check(client: Client, mode: Mode) -> None:
 
 
 def _check_prefixes(new: Sequence[bytes], old: Sequence[bytes]) -> None:
-    """No key may begin with two prefixes of a client, or it would be told twice."""
+    """Reject overlapping prefixes, which would invalidate a key twice."""
     for at, prefix in enumerate(new):
         for others, text in (
             (old, "an existing prefix"),
@@ -160,12 +161,10 @@ def choose(client: Client, argv: Argv) -> Reply:
 
 
 def redirection(client: Client, argv: Argv) -> Reply:
-    """CLIENT GETREDIR."""
     return client.cache.mode.redirect if client.cache else -1
 
 
 def info(client: Client, argv: Argv) -> Reply:
-    """CLIENT TRACKINGINFO."""
     cache = client.cache
     flags = [b"on" if cache else b"off"]
     mode = cache.mode if cache else Mode()

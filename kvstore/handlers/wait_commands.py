@@ -1,10 +1,11 @@
 """WAIT and WAITAOF: how many nodes have a connection's last write.
 
 Rule 1: only connected voters with data count. A witness, a learner and a dead node do not.
-Rule 2: the node that the client talks to is "local". All others count as replicas, the primary too.
-Rule 3: WAITAOF counts a node only if its running process has said that it syncs its log.
+Rule 2: the node that the client is connected to is "local". All others are replicas, even the
+primary.
+Rule 3: WAITAOF counts a node only if its running process has reported that it syncs its log.
 
-The functions run on the client's thread, as those of ``kvstore/handlers/server_commands.py`` do.
+The handlers run on the client's thread, like those of ``kvstore/handlers/server_commands.py``.
 """
 
 from __future__ import annotations
@@ -52,11 +53,11 @@ def waitaof(client: Client, argv: Argv) -> Reply:
 def _block(
     client: Client, wanted: Sequence[int], timeout_ms: int, count: Callable[[], Sequence[int]]
 ) -> Sequence[int]:
-    """Call ``count`` until each of its numbers is as high as wanted, or the wait is over."""
+    """Poll ``count`` until each number reaches ``wanted``, or the wait ends."""
     if client.is_in_exec:  # as in Redis, nothing waits within a transaction
         return count()
-    # To Redis 0 means "for ever"; here no thread waits longer than an hour. And, as in Redis, it
-    # waits only while its client is there: threads of clients that ask and go must not gather.
+    # In Redis 0 means no timeout; here it means an hour. As in Redis, the wait ends when the client
+    # disconnects, so that abandoned threads don't pile up.
     deadline_s = time.monotonic() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
     client.unblocked_with, client.blocked_by = "", "WAIT"
     client.note_blocked()
@@ -83,7 +84,7 @@ def _count_replicas(client: Client, wanted: int) -> int:
     replicas, sure = _connected_replicas(status), 0
     is_committed = client.last_write_index <= status.commit_index and not _may_be_lost(client)
     if status.role is not Role.LEADER and is_committed:
-        # A majority has it. Of the others only the primary knows.
+        # A majority has the write. Only the primary knows about the rest.
         membership = client.service.node.membership
         sure = max(sure_copies(membership), membership.witness_id is not None)
         sure = min(sure, len(replicas))
@@ -93,7 +94,7 @@ def _count_replicas(client: Client, wanted: int) -> int:
 
 
 def _count_synced(client: Client) -> Sequence[int]:
-    """The two numbers of WAITAOF."""
+    """Return WAITAOF's local and replica counts."""
     status, service = _status(client), client.service
     holders = _holders(client, status)
     is_local = status.identity.member_id in holders and _syncs(service)
@@ -101,7 +102,7 @@ def _count_synced(client: Client) -> Sequence[int]:
 
 
 def _status(client: Client) -> NodeStatus:
-    """Raises a RaftError if only the primary may answer this client, and this node is not it."""
+    """Return the node's status. Raises a RaftError if the client needs the primary and this is not it."""
     status = client.service.node.status()
     if status.role is not Role.LEADER and not client.is_served:
         client.service.node.read_barrier()
@@ -126,7 +127,7 @@ def _may_be_lost(client: Client) -> bool:
         core = driver.core
         if core.term == term:
             return False
-        # Once an entry has left the log, nothing tells its term.
+        # The term of a compacted entry is unknown.
         is_known = core.log.first_index <= index <= core.log.commit_index
         return not is_known or core.log.term_at(index) != term
 
@@ -149,7 +150,7 @@ def _holders(client: Client, status: NodeStatus) -> set[MemberId]:
     return {member for member, match in progress.items() if match is not None and match >= index}
 
 
-# ---- Which nodes sync ----------------------------------------------------------------------------
+# ---- Which nodes fsync ----
 
 
 def _syncs(service: Service) -> bool:

@@ -1,7 +1,8 @@
-"""What a witness answers, and how it tells a client where to go.
+"""The commands that a witness answers, and its redirects for all others.
 
-It has no data, and so no users either: it can't know what a client may do. So it answers only questions about
-the nodes, and what libraries send around them. ``raft/apply/witness.py`` has its part in the cluster.
+A witness has no data and therefore no ACL, so it can't check permissions. It answers only commands
+about the topology, and those that client libraries send on connect. ``raft/apply/witness.py`` has
+its role in the cluster.
 """
 
 from __future__ import annotations
@@ -31,19 +32,20 @@ _ANSWERED: Final = with_rules(
     &[-+]*
     """.split(),
 )
-# Some clients of Sentinels listen to everything. Other channels are refused, as no message would come here.
+# Some Sentinel clients subscribe to "*". Other channels are refused, as no message would arrive
+# here.
 _LISTENS_TO_ALL: Final = [b"*"]
 
 
 def refusal(client: Client, command: Command, argv: Argv) -> KVError | None:
-    """Why this witness does not answer a request, and who does; None if it answers."""
+    """Return the redirect or error for a command that a witness can't answer, or None."""
     denial = _ANSWERED.denial(command, argv)
     if denial is None or denial.object == ASKED_IN_VAIN:
         return None
     if command.name == "PSUBSCRIBE" and [*argv[1:]] == _LISTENS_TO_ALL:
         return None
     service = client.service
-    # In lines only the primary answers.
+    # Plain-text clients need the real primary.
     status = service.node.status() if client.language == "lines" else told_status(service)
     if (primary := status.leader) is None:
         why = f"{NO_DATA_AT_WITNESS}, and {raft_trouble(status) or 'no primary is known'}"
@@ -53,5 +55,5 @@ def refusal(client: Client, command: Command, argv: Argv) -> KVError | None:
 
 
 def _follows_hints(client: Client) -> bool:
-    """Whether it knows what to do after MOVED or CLUSTERDOWN. Other clients get an error for people."""
+    """Whether the client handles MOVED and CLUSTERDOWN. Others get a human-readable error."""
     return client.language == "lines" or client.knows_map

@@ -1,1 +1,1 @@
-"""How does a Lua script run? And what becomes of its writes?"""
+"""Lua scripting: the scheduler, the sandboxed worker process, and the replication of script writes."""

@@ -1,16 +1,16 @@
-"""What scripts call, for those who count it, watch it, or keep the keys that are used.
+"""Reports the commands that scripts call, for statistics, MONITOR and key access (LRU/LFU).
 
-The process of the scripts notes it while a turn runs (``CallNotes``). These rows follow what the jobs of the
-turn came to, and those that say nothing are left out:
+The worker records the calls during a script batch (``CallRecorder``). These rows follow the batch's
+results, and empty ones are omitted:
 
-    CALLS "hits misses [name count]*"   the keys that reads have found or not, and what scripts have called
-    ERROR name word refused count       of these, the calls that ended in an error; 1: they were refused
-    PASSED word count                   the errors of calls that their scripts have returned as their own
-    KEYS database key*                  the keys that were used
-    CALL job database word*             each call that was carried out, while somebody says MONITOR
+    CALLS "hits misses [name count]*"   keyspace hits and misses, and the calls by command
+    ERROR name code refused count       the calls that failed; refused is 1 if they never ran
+    PASSED code count                   call errors that their script returned as its own
+    KEYS database key*                  the keys that were accessed
+    CALL request database arg*          each executed call, while a client runs MONITOR
 
-Rule 1: what a turn has called counts when its entry is applied. So it counts once, however often it has run.
-Rule 2: keys and words are noted up to a limit. That a cache or a person looks on may break no script.
+Rule 1: a batch's calls are counted when its entry is applied, so they count once despite reruns.
+Rule 2: keys and arguments are recorded only up to a limit. Observing a script must never break it.
 """
 
 from __future__ import annotations
@@ -28,80 +28,80 @@ from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import error_text
 from kvstore.state.entry_payload import decode_words, encode_words
 
-KEYS_BYTES_MAX: Final = 1024 * 1024  # of a turn, with what each one takes beside its name
-WORDS_BYTES_MAX: Final = 1024 * 1024  # the same: the calls for MONITOR
+KEYS_BYTES_MAX: Final = 1024 * 1024  # per batch, including each key's overhead
+WORDS_BYTES_MAX: Final = 1024 * 1024  # per batch, of the calls for MONITOR
 _OVERHEAD_BYTES: Final = 50
-COUNT_MAX: Final = 10**12  # Python would add up larger ones too, but /metrics could not show them
+COUNT_MAX: Final = 10**12  # /metrics could not show larger counts
 
-_COUNTS_BYTES_MAX: Final = 16 * 1024  # of what says how often each command was called
+_COUNTS_BYTES_MAX: Final = 16 * 1024  # of the CALLS row
 
-# The database and the words of a call.
+# A call's database and arguments.
 Call = tuple[int, Argv]
 _NOTHING: Final[Mapping[int, Sequence[Call]]] = {}
 
 
 class Calls(NamedTuple):
-    """What the scripts of a turn have called."""
+    """The commands that the scripts of one batch called."""
 
     hits: int = 0
     misses: int = 0
-    counts: Sequence[tuple[str, int]] = ()  # the name of a command, and how often
-    errors: Sequence[tuple[str, str, bool, int]] = ()  # name, first word, was refused, how often
-    passed: Sequence[tuple[str, int]] = ()  # the first word of an error, and how often
-    keys: Sequence[tuple[int, Sequence[bytes]]] = ()  # that were used, by database
-    shown: Mapping[int, Sequence[Call]] = _NOTHING  # by the number of the job
+    counts: Sequence[tuple[str, int]] = ()  # (command name, count)
+    errors: Sequence[tuple[str, str, bool, int]] = ()  # (name, error code, was refused, count)
+    passed: Sequence[tuple[str, int]] = ()  # (error code, count)
+    keys: Sequence[tuple[int, Sequence[bytes]]] = ()  # accessed keys, by database
+    shown: Mapping[int, Sequence[Call]] = _NOTHING  # by request index
 
 
 class Observer(Protocol):
-    """Whoever wants to know what scripts do. Any thread may say it, and must not wait for that."""
+    """Receives reports of script activity. Called on any thread; must not block."""
 
     @property
     def wants_words(self) -> bool:
-        """Whether somebody says MONITOR at this node."""
+        """Whether this node has a MONITOR client."""
 
     def note(self, calls: Calls) -> None:
-        """Scripts that ran at this node have called these."""
+        """Count the calls of scripts that ran on this node."""
 
     def show(self, calls: Iterable[Call]) -> None:
-        """A script of a client at this node has called these."""
+        """Send the calls of a local client's script to MONITOR clients."""
 
     def note_time(self, duration_s: float, count: int, *, has_written: bool) -> None:
-        """A client at this node has waited so long for a job with so many commands."""
+        """Record how long a local client waited for a script request of ``count`` commands."""
 
 
-# ---- Inside the process --------------------------------------------------------------------------
+# ---- Inside the worker ----
 
 
 class CallNotes:
-    """What the scripts of the present turn have called."""
+    """Records the calls of the current script batch."""
 
     def __init__(self) -> None:
         self.counts: defaultdict[str, int] = defaultdict(int)  # by name
-        self.job = 0  # the number of the one that runs
-        self.touches = True  # whether keys are in use by it
+        self.job = 0  # of the running request
+        self.touches = True  # whether its calls count as key access
         self._errors: defaultdict[tuple[str, str, bool], int] = defaultdict(int)
         self._passed: defaultdict[str, int] = defaultdict(int)
-        self._last_error: KVError | None = None  # of a call of the present script
+        self._last_error: KVError | None = None  # from a call of the current script
         self._keys: defaultdict[int, list[bytes]] = defaultdict(list)
         self._keys_bytes_left = 0
         self._shown: list[Argv] = []
         self._shown_bytes_left = 0
 
     def begin_turn(self, *, wants_words: bool) -> None:
-        """Forget the last one."""
+        """Clear the previous batch's records."""
         for noted in (self.counts, self._errors, self._passed, self._keys, self._shown):
             noted.clear()
         self._keys_bytes_left = KEYS_BYTES_MAX
         self._shown_bytes_left = WORDS_BYTES_MAX if wants_words else 0
 
     def note_error(self, name: str, error: KVError, *, was_refused: bool) -> None:
-        """A call has ended in an error. ``counts`` has it already, unless it was refused."""
+        """Record a failed call. ``counts`` already includes it, unless it was refused."""
         self.counts[name] += was_refused
         self._errors[name, error.resp_code, was_refused] += 1
         self._last_error = error
 
     def note_details(self, database: int, command: Command, argv: Argv) -> None:
-        """A call was carried out."""
+        """Record an executed call's keys and arguments, within the limits."""
         if self._keys_bytes_left > 0 and (self.touches or command.name == "TOUCH"):
             for key in used_keys(command, argv):
                 self._keys_bytes_left -= len(key) + _OVERHEAD_BYTES
@@ -116,7 +116,7 @@ class CallNotes:
             self._shown.append([b"CALL", b"%d" % self.job, b"%d" % database, *argv])
 
     def end_script(self, reply: bytes) -> None:
-        """As in Redis, an error that a script passes on is one error, though two commands have failed."""
+        """Count a call's error only once if the script returns it, as Redis does."""
         error, self._last_error = self._last_error, None
         if error is not None and reply.startswith(
             b"-" + error_text(error).encode("utf-8", "backslashreplace")
@@ -124,8 +124,9 @@ class CallNotes:
             self._passed[error.resp_code] += 1
 
     def rows(self, hits: int, misses: int) -> Iterator[Argv]:
-        """All of it: see above."""
-        # The pipe takes as long for each word as for a short text, and this goes through it each time.
+        """Yield the report's rows: see the module docstring."""
+        # One string, because each argument costs as much as a short string, and every batch sends
+        # this.
         counts = " ".join([f"{name} {count}" for name, count in self.counts.items()])
         yield [b"CALLS", f"{hits} {misses} {counts}".encode()]
         for (name, word, was_refused), count in self._errors.items():
@@ -137,16 +138,16 @@ class CallNotes:
         yield from self._shown
 
 
-# ---- At the server -------------------------------------------------------------------------------
+# ---- In the server ----
 
 
 def read_calls(rows: Sequence[Argv]) -> Calls:
-    """What these rows say. Raises NONSENSE: see ``kvstore/scripts/worker_process.py``."""
+    """Decode the worker's report. Raises MALFORMED_MESSAGE_ERRORS."""
     (kind, text), *others = rows
     if kind != b"CALLS" or len(text) > _COUNTS_BYTES_MAX:
-        raise ValueError("scripts have to say first how much they have called")
+        raise ValueError("the call report must start with a CALLS row")
     hits, misses, counts = _read_counts(text)
-    if not others:  # as nearly always
+    if not others:  # the common case
         return Calls(hits, misses, counts)
     errors: list[tuple[str, str, bool, int]] = []
     passed: list[tuple[str, int]] = []
@@ -164,14 +165,14 @@ def read_calls(rows: Sequence[Argv]) -> Calls:
                 keys.append((_count(words[0]), words[1:]))
             case b"CALL":
                 job, database, *argv = words
-                lookup(argv)  # what is no command might be a password
+                lookup(argv)  # an unknown command might be a password
                 shown[int(job)].append((_count(database), argv))
             case _:
-                raise ValueError(f"scripts can't have called {kind!r:.50}")
+                raise ValueError(f"unknown row in the call report: {kind!r:.50}")
     return Calls(hits, misses, counts, errors, passed, keys, shown)
 
 
-@lru_cache(maxsize=100)  # the same scripts call the same
+@lru_cache(maxsize=100)  # the same scripts repeat the same calls
 def _read_counts(text: bytes) -> tuple[int, int, Sequence[tuple[str, int]]]:
     hits, misses, *pairs = text.split()
     counts = zip(map(_name, pairs[::2]), map(_count, pairs[1::2]), strict=True)
@@ -179,25 +180,24 @@ def _read_counts(text: bytes) -> tuple[int, int, Sequence[tuple[str, int]]]:
 
 
 def _name(word: bytes) -> str:
-    """A command, with its subcommand if it has one. Made-up names have no place among the counts."""
+    """Return a command's full name. Invented names are not counted separately."""
     return full_name_of(word.split(b"|"))
 
 
 def _count(word: bytes) -> int:
     count = int(word)
     if not 0 <= count < COUNT_MAX:
-        raise ValueError(f"{word!r:.50} is no count")
+        raise ValueError(f"{word!r:.50} is not a valid count")
     return count
 
 
-# ---- From the primary to the node whose client has sent the script ---------------------------------
+# ---- From the primary to the client's node ----
 
 
 def encode_shown(calls: Iterable[Call]) -> bytes:
-    """Calls as the log holds them, in the answer to a job: see ``kvstore/state/forwarded_scripts.py``."""
+    """Encode calls for the log entry that answers a request: see ``kvstore/state/forwarded_scripts.py``."""
     return encode_words(0, [[b"%d" % database, *argv] for database, argv in calls])
 
 
 def decode_shown(text: bytes) -> Iterator[Call]:
-    """The opposite."""
     return ((int(database), argv) for database, *argv in decode_words(text)[1])

@@ -1,13 +1,13 @@
 -- The libraries that Redis adds to Lua for scripts: cjson, cmsgpack, bit and struct.
 --
--- What queues use all the time is written in Lua. So its time and memory are limited as those of any script.
--- The rest is in kvstore/scripts/lua_bits.py. Those of Lua's own functions that Redis has changed are here too.
+-- The functions that job queues use constantly are in Lua, under the same time and memory limits as any script.
+-- The rest is in kvstore/scripts/lua_bits.py. The standard functions that Redis changes are here too.
 --
--- Replies and errors are those of Redis 7. One thing differs: what a script sets, as the precision of
--- numbers, ends with the script.
+-- Replies and errors match Redis 7, with one difference: options that a script sets, such as the
+-- precision of numbers, are reset when it ends.
 --
--- A chunk that gets two functions of the sandbox, its protected tables, and the functions of ``lua_bits``. It
--- returns a table of the libraries, a function that sets their options back, and Lua's own functions.
+-- The chunk receives two sandbox functions, the protected tables, and the functions of ``lua_bits``. It
+-- returns the libraries, a function that resets their options, and the replaced standard functions.
 
 local getinfo, only_line, shown, shown_metatable, pack_float, unpack_float, bit_of, struct_pack, struct_unpack, struct_size = ...
 local raise, next, select, tonumber, tostring, type = error, next, select, tonumber, tostring, type
@@ -22,7 +22,7 @@ local function fail(message)
     level, is_tail = level + 1, frame.what == "tail"
     frame = getinfo(level, "Sl")
   end
-  if is_tail then -- the call has taken the place of the function that made it
+  if is_tail then -- a tail call has replaced the caller's frame
     local line, source = only_line()
     message = line and source .. ":" .. line .. ": " .. message or message
   elseif frame and frame.currentline > 0 then
@@ -97,7 +97,7 @@ local function utf8(code)
   return char(0xF0 + floor(code / 262144), 0x80 + floor(code / 4096) % 64, 0x80 + floor(code / 64) % 64, 0x80 + code % 64)
 end
 
--- The character of an escape like \u00e9 that stands there, and where it ends.
+-- Decode an escape like \u00e9. Returns the character and the position after it.
 local function unicode_escape(text, at)
   local code = tonumber(match(text, "^\\u(%x%x%x%x)", at) or "", 16)
   if not code or code >= 0xDC00 and code < 0xE000 then
@@ -112,7 +112,7 @@ local function unicode_escape(text, at)
   return utf8(0x10000 + (code - 0xD800) * 1024 + second - 0xDC00), at + 12
 end
 
--- The string that begins there, and where it ends; or nil, what is wrong, and where.
+-- Decode a string. Returns it and the position after it; or nil, the error and its position.
 local function decode_string(text, at)
   local start = at + 1
   local stop = find(text, '["\\%z]', start)
@@ -145,7 +145,7 @@ local function decode_string(text, at)
   end
 end
 
--- As C's strtod: also what is no JSON.
+-- Like C's strtod, this also accepts numbers that are not valid JSON.
 local function decode_number(text, at)
   local _, stop = find(text, "^[+-]?%d+%.?%d*", at)
   if not stop then
@@ -196,7 +196,7 @@ local function new_cjson()
   end
 
   local function encode_number(number)
-    if number - number ~= 0 then -- it is infinite, or none
+    if number - number ~= 0 then -- infinity or NaN
       if not encode_invalid then
         refuse("number", "must not be NaN or Inf")
       elseif encode_invalid == "null" then
@@ -215,7 +215,7 @@ local function new_cjson()
     return '"' .. text .. '"'
   end
 
-  -- 0: it is an object.
+  -- Returns 0 if the table must be encoded as an object.
   local function array_length(items)
     local last, count = 0, 0
     for key in next, items do
@@ -275,7 +275,7 @@ local function new_cjson()
     end
   end
 
-  local text -- that is being decoded
+  local text -- the input being decoded
 
   local function token(at)
     return find(text, "[^ \t\n\r]", at) or #text + 1
@@ -469,7 +469,7 @@ end
 
 local NESTING_MAX = 16
 
--- A mark, then so many bytes of an integer, the highest one first. ``char`` cuts off the fractions.
+-- A type byte, then a big-endian integer. ``char`` truncates the fractions.
 local function with_two(mark, number)
   return char(mark, number / 256, number % 256)
 end
@@ -499,7 +499,7 @@ local function pack_integer(number)
   return with_eight(211, number)
 end
 
--- ``short`` is the mark for lengths below ``limit``, ``long`` that for a length of two bytes.
+-- ``short`` is the type byte for lengths below ``limit``, ``long`` for two-byte lengths.
 local function head(length, short, limit, long)
   if length < limit then
     return char(short + length)
@@ -520,7 +520,7 @@ local function is_array(items)
   return last == count, count
 end
 
--- Adds the parts of a value behind place ``at``, and returns the place of the last one.
+-- Append a value's encoding to ``parts`` after index ``at``. Returns the last index used.
 local function pack_value(value, parts, at, level)
   local kind = type(value)
   at = at + 1
@@ -572,7 +572,7 @@ local function unsigned(text, at, size)
   return size == 2 and a * 256 + b or ((a * 256 + b) * 256 + c) * 256 + d
 end
 
--- Both kinds of eight bytes are signed in Redis.
+-- Redis reads both 64-bit integer types as signed.
 local function signed(text, at, size)
   if size < 8 then
     local number = unsigned(text, at, size)
@@ -602,7 +602,7 @@ local function unpack_items(text, at, count, is_map)
 end
 
 local constants = {[192] = {}, [194] = {false}, [195] = {true}}
--- By mark: how many bytes a length or number has, and what it is for.
+-- By type byte: the size of the length or number that follows.
 local sizes = {
   [202] = 4, [203] = 8, [204] = 1, [205] = 2, [206] = 4, [207] = 8, [208] = 1, [209] = 2, [210] = 4, [211] = 8,
   [217] = 1, [218] = 2, [219] = 4, [220] = 2, [221] = 4, [222] = 2, [223] = 4,
@@ -686,7 +686,7 @@ local function unpack_some(text, limit, offset)
   return unpack(values, 1, count)
 end
 
--- Around a call in "return" it keeps the function that calls on the stack, where "fail" looks for it.
+-- Prevents a tail call, which would remove the stack frame that "fail" looks for.
 local function all(...)
   return ...
 end
@@ -735,8 +735,8 @@ local struct = {
 
 -- ---- Lua's own functions, for protected tables ----
 
--- These are userdata, and ``shown`` has the values behind each. What Lua's function does with another
--- value, and the error that it raises, stay as they are.
+-- Protected tables are userdata, and ``shown`` maps each to its contents. For any other value, the
+-- standard function's behavior and errors are unchanged.
 local function passes_for_table(name, act)
   local own = _G[name]
 
@@ -787,7 +787,7 @@ function functions.type(...)
 end
 
 -- Lua 5.1 counts the results in an int, and crashes where that overflows (CVE-2025-46817).
-function functions.unpack(...) -- which passes no more on: each argument leaves room for one result less
+function functions.unpack(...) -- adds no arguments: each would cost one result's stack slot
   local list, first, last = ...
   if type(list) ~= "table" then
     bad_type("table", 1, "unpack", ...)
@@ -803,7 +803,7 @@ end
 
 -- As drand48 in C, so that a script with a seed draws what it draws in Redis. 24 bits each.
 local high, low
-local unseeded_high, unseeded_low -- to which the next script returns
+local unseeded_high, unseeded_low -- restored before the next script
 
 local function seed(number)
   local bits = number % 4294967296
@@ -843,7 +843,7 @@ function math.random(...)
   return floor(draw() * (last - first + 1)) + first
 end
 
--- Each process begins elsewhere: scripts make names of these numbers.
+-- Seed each process differently, because scripts build names from these numbers.
 seed(os.time() + tonumber(match(tostring({}), "%x+$"), 16))
 
 local cjson, reset_cjson = new_cjson()

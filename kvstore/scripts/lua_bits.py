@@ -1,10 +1,10 @@
-"""What scripts do with the bits of numbers: the libraries ``bit`` and ``struct``, and floats for ``cmsgpack``.
+"""The Lua libraries ``bit`` and ``struct``, and float packing for ``cmsgpack``.
 
-Lua 5.1 has no operators for bits, so this is in Python. No exception may get to Lua (rule 1 of
-``kvstore/scripts/lua_sandbox.py``). A function returns False instead, the number of the argument that is wrong (0: none)
-and the reason.
+Lua 5.1 has no bitwise operators, so these are in Python. No exception may reach Lua (rule 1 of
+``kvstore/scripts/lua_sandbox.py``). Instead a function returns False, the position of the bad
+argument (0 for none), and the reason.
 
-As in Redis, down to what C makes of numbers that do not fit.
+The results match Redis, including C's behavior on overflow.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Any, Final
 
 
 class _ArgumentError(Exception):
-    """An argument of a function of Lua is wrong."""
+    """A Lua function got an invalid argument."""
 
     def __init__(self, at: int, reason: str) -> None:
         self.parts = False, at, reason.encode()
 
 
 def _checked(call: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the error instead of raising it."""
+    """Decorate a function to return its argument error instead of raising it."""
 
     @wraps(call)
     def checked(*arguments: object) -> object:
@@ -37,7 +37,7 @@ def _checked(call: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _number(arguments: tuple[object, ...], at: int) -> float:
-    """An argument, counted from 1, which may be a string of Lua that looks like a number."""
+    """Return argument ``at`` (from 1) as a number. Numeric strings are converted."""
     value = arguments[at - 1] if at <= len(arguments) else None
     if isinstance(value, int | float) and not isinstance(value, bool):
         return value
@@ -61,7 +61,7 @@ def _string(arguments: tuple[object, ...], at: int) -> bytes:
 
 
 def _pack_float(number: float) -> bytes:
-    """In four bytes if nothing is lost."""
+    """Pack a float in four bytes if that is lossless, otherwise in eight."""
     try:
         short = struct.pack(">f", number)
         if struct.unpack(">f", short)[0] == number:
@@ -83,14 +83,14 @@ _MAGIC: Final = 2.0**52 + 2.0**51
 
 
 def _bits(arguments: tuple[object, ...], at: int) -> int:
-    """The low 32 bits of a number, rounded as LuaBitOp does it: by what stands in a sum."""
+    """Return an argument's low 32 bits, rounded by LuaBitOp's magic-number addition."""
     total = struct.pack("<d", _number(arguments, at) + _MAGIC)
     return int.from_bytes(total[:4], "little")
 
 
 @_checked
 def _bit(name: bytes, *arguments: object) -> object:
-    """A function of ``bit``."""
+    """Run the ``bit`` function called ``name``."""
     bits = _bits(arguments, 1)
     match name:
         case b"band" | b"bor" | b"bxor":
@@ -126,7 +126,7 @@ def _signed(bits: int) -> int:
 
 
 def _hex(bits: int, digits: int) -> bytes:
-    """The last digits; in capitals if their number is negative."""
+    """Format the low hex digits, in upper case if ``digits`` is negative."""
     count = min(abs(digits), 8)
     text = b"%08x" % bits
     return (text.upper() if digits < 0 else text)[8 - count :]
@@ -137,11 +137,11 @@ def _hex(bits: int, digits: int) -> bytes:
 _SIZES: Final = {"b": 1, "B": 1, "h": 2, "H": 2, "l": 8, "L": 8, "T": 8, "f": 4, "d": 8, "x": 1}
 _INTEGERS: Final = frozenset("bBhHlLTiI")
 _INTEGER_BYTES_MAX: Final = 32
-_RESULTS_MAX: Final = 7000  # more have no room on Lua's stack
+_RESULTS_MAX: Final = 7000  # the limit of Lua's stack
 
 
 class _Format:
-    """The options of a format, one after the other, and how they lie in memory."""
+    """A ``struct`` format string: its options, byte order and alignment."""
 
     def __init__(self, arguments: tuple[object, ...]) -> None:
         self.is_little = True
@@ -150,7 +150,7 @@ class _Format:
         self._align = 1
 
     def _count(self, default: int) -> int:
-        """The number that may follow an option."""
+        """Parse the number that may follow an option."""
         start = self._at
         while self._text[self._at : self._at + 1] in set("0123456789"):
             self._at += 1
@@ -160,7 +160,7 @@ class _Format:
         return int(digits) if self._at > start else default
 
     def options(self) -> Iterator[tuple[str, int]]:
-        """Each with its size."""
+        """Yield each option with its size."""
         while self._at < len(self._text):
             option = self._text[self._at]
             self._at += 1
@@ -190,7 +190,7 @@ class _Format:
         return size
 
     def padding(self, option: str, size: int, position: int) -> int:
-        """How many bytes come before an option, so that it is aligned."""
+        """Return the number of bytes needed to align an option."""
         if not size or option == "c":
             return 0
         size = min(size, self._align)
@@ -224,7 +224,7 @@ def _struct_pack(*arguments: object) -> bytes:
 
 
 def _c_integer(number: float) -> int:
-    """What C makes of it, as 64 bits without a sign."""
+    """Convert a number to an unsigned 64-bit integer, as C does."""
     if not -(2.0**63) <= number < 2.0**64:
         return 0 if number > 0 else 2**63
     return int(number) & 2**64 - 1
@@ -273,7 +273,7 @@ def _struct_unpack(*arguments: object) -> tuple[object, ...]:
 
 
 def _size_before(found: list[float | bytes]) -> int:
-    """The last value, which is the size of a string."""
+    """Pop the previous value, which is the size of a ``c0`` string."""
     try:
         return int(_number((found.pop(),), 1))
     except (IndexError, _ArgumentError):
@@ -281,7 +281,7 @@ def _size_before(found: list[float | bytes]) -> int:
 
 
 def _read_integer(data: bytes, *, is_signed: bool) -> float:
-    """As C does it: of a long one it keeps the last eight bytes, and looks for the sign at a wrong place."""
+    """Read an integer as the C code does: it keeps only eight bytes, and misplaces a longer one's sign."""
     number = int.from_bytes(data[:8], "little")
     signs = -1 << (8 * len(data) - 1 & 63)
     return float(number | signs if is_signed and number & signs else number)
@@ -300,5 +300,5 @@ def _struct_size(*arguments: object) -> int:
     return position
 
 
-# What LIBRARIES gets, in this order.
+# The arguments of libraries.lua, in order.
 FUNCTIONS: Final = (_pack_float, _unpack_float, _bit, _struct_pack, _struct_unpack, _struct_size)

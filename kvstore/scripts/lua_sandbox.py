@@ -1,16 +1,15 @@
 """The sandbox for scripts: Lua 5.1 as in Redis. It needs the package ``lupa``.
 
-Scripts of all clients share one Lua state, so none may leave anything behind that another one would
-notice. All that they can reach of it is read-only: libraries and globals are shown through userdata
-whose metatables refuse every change, which ``rawset`` and ``table.insert`` can't get around either.
+All clients' scripts share one Lua state, so none may leave a trace that another could see.
+Everything reachable is read-only: libraries and globals are exposed through userdata whose
+metatables refuse changes, even by ``rawset`` and ``table.insert``.
 
-Rule 1: no Python object is within a script's reach. Lua functions hide those of Python, and turn
-whatever these raise into errors of Lua. A script that got hold of a Python object all the same could
-only call it.
-Rule 2: whatever a script does can cost memory and time only. Both are limited from outside: by
-``kvstore/scripts/worker_process.py``, which runs this in a process of its own.
+Rule 1: scripts can reach no Python object. Lua wrappers hide the Python functions and turn their
+exceptions into Lua errors. A script that obtained a Python object anyway could only call it.
+Rule 2: a script can consume only memory and time. ``kvstore/scripts/worker_process.py`` limits
+both, by running the sandbox in its own process.
 
-A script's reply is written in RESP here, because Redis' conversions depend on the types of Lua.
+Replies are encoded as RESP here, because Redis' conversions depend on Lua's types.
 """
 
 from __future__ import annotations
@@ -36,25 +35,25 @@ from kvstore.protocol.replies import (
 from kvstore.protocol.resp import error_text
 from kvstore.scripts import lua_bits
 
-# What a script's call comes to: the reply, or the error that the script gets.
+# Executes a script's call. Returns the reply, or raises the error for the script.
 Call = Callable[[Sequence[bytes]], Reply]
 
-# In Redis a script has as much as the server. Here a huge table ends in an error.
+# Redis lets a script use all of the server's memory. Here a huge table raises an error.
 MEMORY_BYTES_MAX: Final = 128 * 1024 * 1024
-# A reply of at least this size goes to Lua only if there is room for it: else ``lupa`` would hang.
+# A reply this large is passed to Lua only if it fits, because ``lupa`` would hang otherwise.
 _LARGE_BYTES: Final = 64 * 1024
-_ITEM_BYTES: Final = 64  # that an item of a list takes in Lua beside its own bytes
+_ITEM_BYTES: Final = 64  # Lua's overhead per list item
 
 _PRELUDE: Final = Path(__file__).with_name("prelude.lua").read_bytes()
 _LIBRARIES: Final = Path(__file__).with_name("libraries.lua").read_bytes()
 
 
 class ScriptError(KVError):
-    """A script can't be compiled, or a library not loaded."""
+    """A script failed to compile, or a library failed to load."""
 
 
 class Registered(NamedTuple):
-    """A function of a library."""
+    """A function that a library has registered."""
 
     callback: object
     description: bytes | None
@@ -62,10 +61,10 @@ class Registered(NamedTuple):
 
 
 class Sandbox:
-    """A Lua state that runs one script after the other."""
+    """A Lua state that runs scripts one at a time."""
 
     def __init__(self, call: Call, may: Call, version: str) -> None:
-        """``call`` carries out a command for a script, ``may`` says whether its user may do it.
+        """``call`` executes a script's command, and ``is_allowed`` checks its user's permission.
 
         Raises ImportError without ``lupa``.
         """
@@ -82,7 +81,7 @@ class Sandbox:
             max_memory=MEMORY_BYTES_MAX,
         )
         self._memory_error = lua51.LuaMemoryError
-        self._failure: BaseException | None = None  # a command has met a bug, or had no memory
+        self._failure: BaseException | None = None  # a command hit a bug or ran out of memory
         major, minor, patch = map(int, version.split("."))
         prelude = self._lua.compile(_PRELUDE, b"=prelude")
         self._compile, self._run, self._load = prelude(
@@ -97,15 +96,15 @@ class Sandbox:
 
     @property
     def memory_bytes(self) -> int:
-        """What Lua takes now, with garbage."""
+        """Lua's current memory usage, including garbage."""
         return int(self._lua.get_memory_used())
 
     def collect_garbage(self) -> None:
-        """Takes some milliseconds for each MiB in use."""
+        """Run a full collection, which takes a few milliseconds per MiB in use."""
         self._lua.gccollect()
 
     def compile(self, code: bytes) -> object:
-        """The script as a function. Raises ScriptError."""
+        """Compile a script to a Lua function. Raises ScriptError."""
         return self._compiled(code, b"@user_script", "script (new function)")
 
     def _compiled(self, code: bytes, source: bytes, what: str) -> object:
@@ -116,7 +115,7 @@ class Sandbox:
         return function
 
     def load(self, code: bytes) -> Mapping[bytes, Registered]:
-        """The functions that a library registers, by their names. Raises ScriptError."""
+        """Load a library and return its functions by name. Raises ScriptError."""
         chunk = self._compiled(code, b"@user_function", "function")
         try:
             functions, mistake = self._load(chunk)
@@ -140,9 +139,9 @@ class Sandbox:
         *,
         is_function: bool = False,
     ) -> bytes:
-        """The reply of a script or of a library's function, in RESP of this version.
+        """Run a script or library function, and return its reply in RESP version ``protocol``.
 
-        Raises whatever a command has raised that is no KVError: what it has changed may be half done.
+        Re-raises any exception from a command that is not a KVError: its changes may be incomplete.
         """
         table = self._lua.table_from
         try:
@@ -159,13 +158,13 @@ class Sandbox:
     # ---- Called by scripts ----
 
     def _ask_long(self, protocol: int, count: int, words: Any) -> object:
-        """The same for the words in a table."""
+        """Like ``_redis_call``, with the arguments in a Lua table."""
         return self._ask(protocol, *(words[at] for at in range(1, count + 1)))
 
     def _ask(self, protocol: int, *words: object) -> object:
-        """The result of a command, and what kind it is if that does not show.
+        """Execute a command for Lua. Returns the result, paired with a type tag where one is needed.
 
-        Protocol 0 asks whether the user may do it.
+        Protocol 0 only checks the user's permission.
         """
         if not words:
             return b"ERR Please specify at least one argument for this redis lib call", b"err"
@@ -178,15 +177,15 @@ class Sandbox:
         try:
             reply = (self._call if protocol else self._may)(argv)
             if type(reply) is int or (type(reply) is bytes and len(reply) < _LARGE_BYTES):
-                return reply  # as most are
-            if reply is None:  # as those of many look-ups
+                return reply  # the common case
+            if reply is None:  # common for lookups
                 return None if protocol == 3 else False
             if not self._has_room(reply):
                 return b"ERR not enough memory", b"err"
             return self._to_lua(reply, protocol)
         except KVError as error:
             return error_text(error).encode("utf-8", "backslashreplace"), b"failed"
-        except BaseException as failure:  # noqa: BLE001  # which ``run`` raises
+        except BaseException as failure:  # re-raised by ``run``
             self._failure = failure
             return b"ERR the script has failed", b"err"
 
@@ -201,8 +200,8 @@ class Sandbox:
         return self.memory_bytes + size_bytes < MEMORY_BYTES_MAX
 
     def _to_lua(self, reply: Reply, protocol: int) -> Any:
-        """As Redis converts replies; a pair if Lua has to make a table with one field of it."""
-        if type(reply) is list:  # before the types that take longer to tell
+        """Convert a reply as Redis does. A (value, field) pair tells Lua to build a one-field table."""
+        if type(reply) is list:  # before the slower type checks
             return self._lua.table_from(
                 [item if type(item) is bytes else self._within(item, protocol) for item in reply]
             )
@@ -230,7 +229,7 @@ class Sandbox:
         return b"".join(reply) if isinstance(reply, Pieces) else self._to_lua([*reply], protocol)
 
     def _typed(self, reply: Reply) -> tuple[object, bytes] | None:
-        """The pair for a reply of a type that only RESP3 has; None for others."""
+        """Return the (value, field) pair for a RESP3-only reply type, or None."""
         match reply:
             case Double():
                 return float(reply), b"double"
@@ -242,7 +241,7 @@ class Sandbox:
         return None
 
     def _within(self, reply: Reply, protocol: int) -> Any:
-        """The same for a value within a table."""
+        """Like ``_to_lua``, for a value inside a table."""
         value = self._to_lua(reply, protocol)
         return self._lua.table_from({value[1]: value[0]}) if isinstance(value, tuple) else value
 
@@ -260,12 +259,12 @@ def _sha1hex(text: bytes) -> bytes:
 
 
 def _word_of(value: object) -> bytes:
-    """A value of Lua that is no string as a word of a command. Raises BadRequestError."""
+    """Convert a non-string Lua value to a command argument. Raises BadRequestError."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise BadRequestError("Lua redis lib command arguments must be strings or integers")
     return number_text(value)
 
 
 def number_text(number: float) -> bytes:
-    """A number of Lua as a word of a command: 17 digits, as Redis writes them."""
+    """Format a Lua number as a command argument, with 17 digits as in Redis."""
     return b"%d" % number if isinstance(number, int) and abs(number) < 10**17 else b"%.17g" % number

@@ -1,16 +1,16 @@
-"""Which keys a script will probably need next.
+"""Prefetching: predicts the keys that a script will need next.
 
-A script waits for each key that it has not declared. But such keys seldom come alone: a script that
-empties a queue needs the keys of one job after the other. Their names differ in one part only. That part
-is an *element* of something that the script has read, such as a list of ids, or else a number. So the
-question for one of these keys asks for the next ones too.
+A script waits for a round trip for each undeclared key. But such keys seldom come alone: a script
+that drains a queue needs the keys of one job after another, and their names differ in only one
+segment. That segment is a number, or an *element* of a reply that the script has read, such as a
+list of ids. So the fetch for one such key includes the next ones.
 
-Rule 1: a wrong guess costs little. A *walk* through such keys asks for twice as many as were needed of
-those that it asked for before. If none was needed, it stops, until scripts go on step by step.
-Rule 2: a list costs nothing until a key is missing, and then no more than a part of the question does,
-however long the list is.
+Rule 1: a wrong guess is cheap. An access pattern prefetches twice as many keys as were used from
+its previous prefetch. If none was used, it stops until scripts access keys sequentially again.
+Rule 2: a reply costs nothing until a key misses, and then only a fraction of the fetch, however
+long it is.
 
-No I/O. ``kvstore/scripts/worker_state.py`` asks the questions.
+No I/O: ``kvstore/scripts/worker_state.py`` does the fetching.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from typing import Final
 
 from kvstore.protocol.replies import Pieces
 
-_AHEAD_MAX: Final = 256  # keys of a walk in one question
-_FIRST: Final = 4  # the same when scripts use an element in such a name for the first time
-_NEAR: Final = 10  # it looks at so many elements for one whose key is not here
+_AHEAD_MAX: Final = 256  # keys that one pattern prefetches at a time
+_FIRST: Final = 4  # for a key template seen for the first time
+_NEAR: Final = 10  # elements to scan for each uncached key to prefetch
 
-_READ_MAX: Final = 4  # replies in which it looks for the parts of a name
-_INDEXED: Final = 500  # elements of a reply that it takes in for each key that is missing
+_READ_MAX: Final = 4  # recent replies searched for segments of a key name
+_INDEXED: Final = 500  # elements of a reply indexed per miss
 _WALKS_MAX: Final = 100
 _USUAL_MAX: Final = 10
 
-# Where an element may begin and end in a name: beside anything but letters and digits, and where digits
-# meet letters. Few such places are before an element, and few behind it. In itself it may have many.
+# Where an element may start and end in a key name: next to a non-alphanumeric byte, or between
+# digits and letters. Few such boundaries precede or follow an element, but it may contain many.
 _START: Final = re.compile(rb"(?<![0-9A-Za-z\x80-\xff])|(?<=[A-Za-z\x80-\xff])(?=[0-9])")
 _END: Final = re.compile(rb"(?![0-9A-Za-z\x80-\xff])|(?<=[0-9])(?=[A-Za-z\x80-\xff])")
 _PLACES_MAX: Final = 8
@@ -41,68 +41,66 @@ _NAME_BYTES_MAX: Final = 500
 
 _NUMBERED: Final = re.compile(rb"(|.*\D)([1-9]\d{0,17})(\D*)", re.DOTALL)
 
-Around = tuple[bytes, bytes]  # what stands before and behind the element in the names of keys
+Around = tuple[bytes, bytes]  # the prefix and suffix around the element in a key name
 
 
 class Walk:
-    """How scripts go through keys whose names differ in one part only."""
+    """A strided scan over keys whose names differ in only one segment."""
 
     def __init__(self, place: int, step: int, trust: int) -> None:
-        self.place = place  # of the last key that was missing, among the elements
-        self.step = step  # from there to the next one
-        self.trust = trust  # how many keys are worth asking for
-        self.ahead = 0  # how many came with the last one that was missing
-        self.used = 0  # how many of these were needed since
-        self.next: bytes | None = None  # the element that should come next
+        self.place = place  # of the last missed key, among the elements
+        self.step = step  # the stride
+        self.trust = trust  # how many keys to prefetch
+        self.ahead = 0  # keys prefetched with the last miss
+        self.used = 0  # how many of those were used
+        self.next: bytes | None = None  # the element expected next
 
     @property
     def earned(self) -> int:
-        """How many keys are worth asking for by now."""
+        """The prefetch window that the hits so far justify."""
         return min(2 * self.used, _AHEAD_MAX) if self.ahead else self.trust
 
     def go_to(self, place: int) -> None:
-        """The key at this place is missing."""
+        """Update the stride and the window after a miss at ``index``."""
         way = place - self.place
         if not self.ahead:
             self.trust = int(way == self.step)
             self.step = way or self.step
         elif 0 < way / (self.step * (self.ahead + 1)) < 2:
             self.trust = self.earned
-            self.step = round(way / (self.used + 1)) or self.step  # it may leave some out
-        else:  # far from those that came
+            self.step = round(way / (self.used + 1)) or self.step  # the script may skip elements
+        else:  # far from the prefetched keys
             self.trust = 0
         self.place, self.ahead, self.used = place, 0, 0
 
 
 class _Numbers:
-    """All numbers, as elements."""
+    """The positive integers, as a source of elements."""
 
     def __init__(self) -> None:
         self.walks: dict[Around, Walk] = {}
 
     def begin(self, place: int, last: Walk | None) -> Walk:
-        """A walk that begins here."""
         return Walk(place, 1, 0)
 
     def beyond(self, place: int, step: int) -> Iterator[bytes]:
-        """The elements that follow."""
         while (place := place + step) > 0:
             yield b"%d" % place
 
 
 class _Elements:
-    """What a script has read at once, as far as it was looked at."""
+    """The strings in one reply, indexed lazily."""
 
     def __init__(self, reply: Iterable[object], size: int) -> None:
         self.size = size
-        self.found_at = 0  # when a name had one of them
+        self.found_at = 0  # the miss count when a key name last contained one of them
         self.walks: dict[Around, Walk] = {}
         self._rest = _words(reply)
         self._words: list[bytes] = []
         self._places: dict[bytes, int] = {}
 
     def look_further(self) -> bool:
-        """Take in some more. False: that was all."""
+        """Index the next elements. Returns False if there were none."""
         words, start = [*islice(self._rest, _INDEXED)], len(self._words)
         self._words += words
         deque(map(self._places.setdefault, words, count(start)), maxlen=0)
@@ -112,13 +110,13 @@ class _Elements:
         return self._places.get(word)
 
     def usual_parts(self, name: bytes) -> Iterator[tuple[int, int]]:
-        """Where an element would begin and end in a name like the latest ones."""
+        """Yield the element's span in ``name`` for each recent template that matches."""
         for before, after in islice(reversed(self.walks), _USUAL_MAX):
             if name.startswith(before) and name.endswith(after):
                 yield len(before), len(name) - len(after)
 
     def begin(self, place: int, last: Walk | None) -> Walk:
-        """A walk that begins here. ``last`` went through other elements with such keys."""
+        """Start a pattern at ``index``. ``last`` is the same template's pattern from an earlier reply."""
         is_end = next(self.beyond(place, 1), None) is None
         if last is None:
             trust = _FIRST
@@ -127,7 +125,6 @@ class _Elements:
         return Walk(place, -1 if is_end else 1, trust)
 
     def beyond(self, place: int, step: int) -> Iterator[bytes]:
-        """The elements that follow."""
         place += step
         while place >= 0 and (place < len(self._words) or self.look_further()):
             if place < len(self._words):
@@ -136,26 +133,26 @@ class _Elements:
 
 
 class ReadAhead:
-    """Follows what scripts read, and guesses what they need next."""
+    """Observes the replies that scripts get, and predicts the keys that they need next."""
 
     def __init__(self) -> None:
-        self._read: list[_Elements] = []  # by the script that runs, the last one at the end
+        self._read: list[_Elements] = []  # of the running script, newest last
         self._numbers = _Numbers()
-        self._habits: dict[Around, Walk] = {}  # the last walks through elements, of any script
+        self._habits: dict[Around, Walk] = {}  # the latest pattern per template, across scripts
         self._names_count = 0
 
     def note(self, reply: object) -> None:
-        """The script has got this."""
+        """Remember a multi-element reply as a source of key names."""
         if isinstance(reply, list | dict) and len(reply) > 1 and not isinstance(reply, Pieces):
             self._note(_Elements(reply, len(reply)))
 
     def note_popped(self, reply: object, others: Iterator[object]) -> None:
-        """It has got this from a queue, which has the ``others`` now. They are read only if a key is missing."""
+        """Remember a popped element and the queue's remaining ``others``, which are read only on a miss."""
         self._note(_Elements(chain((reply,), others), 1))
 
     def _note(self, elements: _Elements) -> None:
         read = self._read
-        if len(read) == _READ_MAX:  # a short one that was of no use yet has to go
+        if len(read) == _READ_MAX:  # evict a short reply that has not helped yet
             last = read[-1]
             if last.found_at or last.size > elements.size:
                 last = min(read, key=lambda each: (each.found_at, each.size))
@@ -163,13 +160,14 @@ class ReadAhead:
         read.append(elements)
 
     def end_script(self) -> None:
-        """Forget what it has read."""
+        """Forget the script's replies."""
         self._read = []
 
     def next_keys(self, key: bytes, is_new: Callable[[bytes], bool]) -> Mapping[bytes, Walk]:
-        """The keys that scripts will probably need after this one, which is missing, each with its walk.
+        """Return the keys likely to be needed after this missed one, each with its pattern.
 
-        The walk has to hear which of them came, and which were needed. Keys that are not ``new`` are here.
+        The caller updates the pattern's ``prefetched`` and ``used`` counts. ``is_new`` filters out
+        cached keys.
         """
         if len(key) > _NAME_BYTES_MAX:
             return {}
@@ -183,7 +181,7 @@ class ReadAhead:
         return {}
 
     def _elements_in(self, key: bytes) -> Iterator[tuple[_Elements | _Numbers, Around, int]]:
-        """What may change from this name to the next one: the longest part first, and then its last number."""
+        """Yield the segments of a key that may vary: the longest match first, its last number at the end."""
         if self._read:
             self._names_count += 1
             for read in self._read:
@@ -200,7 +198,7 @@ class ReadAhead:
             yield self._numbers, (before, after), int(digits)
 
     def _walk(self, elements: _Elements | _Numbers, around: Around, place: int) -> Walk:
-        """The walk that has come to this place."""
+        """Return the template's pattern, started at or advanced to ``index``."""
         walk = elements.walks.get(around)
         if walk is None:
             walk = elements.begin(place, self._habits.get(around))
@@ -214,7 +212,7 @@ class ReadAhead:
 
 
 def _keep(walks: dict[Around, Walk], around: Around, walk: Walk) -> None:
-    """Keep the latest walks."""
+    """Store a pattern, evicting the least recently used one if there are too many."""
     walks.pop(around, None)
     walks[around] = walk
     if len(walks) > _WALKS_MAX:
@@ -222,7 +220,7 @@ def _keep(walks: dict[Around, Walk], around: Around, walk: Walk) -> None:
 
 
 def _parts(name: bytes) -> Sequence[tuple[int, int]]:
-    """Where each part of a name that may be an element begins and ends, the longest first."""
+    """Return the spans of a name that could be an element, longest first."""
     starts = [found.start() for found in islice(_START.finditer(name), _PLACES_MAX)]
     ends = deque((found.start() for found in _END.finditer(name)), _PLACES_MAX)
     parts = [(start, end) for start in starts for end in ends if start < end]
@@ -230,7 +228,7 @@ def _parts(name: bytes) -> Sequence[tuple[int, int]]:
 
 
 def _words(reply: Iterable[object]) -> Iterator[bytes]:
-    """The words of a reply, however they are nested."""
+    """Yield the strings of a reply, at any depth."""
     for item in reply.items() if isinstance(reply, dict) else reply:
         if isinstance(item, bytes):
             if len(item) <= _NAME_BYTES_MAX:

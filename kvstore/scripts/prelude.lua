@@ -11,7 +11,7 @@ local collectgarbage, newproxy, pcall, sethook = collectgarbage, newproxy, pcall
 
 -- ---- Python ----
 
-local python = getmetatable(ask) -- which all its objects share
+local python = getmetatable(ask) -- shared by all Python objects
 for name in pairs(python) do
   if name ~= "__call" and name ~= "__gc" then
     python[name] = nil
@@ -23,7 +23,7 @@ local function results(done, ...)
   if done then
     return ...
   end
-  -- It is an exception. The functions catch their own, so there was no memory for what they returned.
+  -- The Python functions catch their own exceptions, so this one means no memory for the result.
   error({err = "ERR not enough memory"})
 end
 
@@ -36,7 +36,7 @@ end
 local short_ask = ask
 sha1hex = hidden(sha1hex)
 
--- A call from Lua has room for 8,000 values in all, so as many words go in a table.
+-- A Lua call is limited to 8,000 values, so longer argument lists go in a table.
 function ask(how, ...)
   local count = select("#", ...)
   if count < 7900 then
@@ -45,7 +45,7 @@ function ask(how, ...)
   return results(pcall(ask_long, how, count, {...}))
 end
 
--- ---- What scripts see, and can't change ----
+-- ---- The read-only environment ----
 
 local function refuse_change()
   error("Attempt to modify a readonly table", 2)
@@ -93,7 +93,7 @@ function globals.gcinfo()
   return floor(collectgarbage("count"))
 end
 
--- Of an error with a text in "err", as those of redis.call, only that text is left.
+-- Reduce an error table with an "err" field, as from redis.call, to that text.
 local function outcome(done, ...)
   if done then
     return true, ...
@@ -195,15 +195,15 @@ end
 
 -- ---- redis ----
 
--- As the functions of Redis read a number: what is none counts as 0.
+-- Convert to an integer as Redis does: a non-number is 0.
 local function whole(value)
   local number = tonumber(value) or 0
   return number < 0 and ceil(number) or floor(number)
 end
 
-local protocol -- that the script has chosen for the replies that it gets
+local protocol -- the RESP version set by redis.setresp
 
--- ``kind`` says what is more than a plain value: the field of a table, or that a command has failed.
+-- ``kind`` is nil for a bare value, "failed" for a failed command, or the field of a table to build.
 local function result_of(value, kind)
   if kind == nil then
     return value
@@ -265,13 +265,13 @@ function redis.sha1hex(...)
   return sha1hex((type(text) == "string" or type(text) == "number") and tostring(text) or "")
 end
 
--- It writes nothing, and has Redis' errors.
+-- Logs nothing, but validates its arguments as Redis does.
 function redis.log(level, ...)
   if select("#", ...) < 1 then
     error({err = "ERR redis.log() requires two arguments or more."})
   elseif not tonumber(level) then
     error({err = "ERR First argument must be a number (log level)."})
-  elseif not (whole(level) >= 0 and whole(level) <= 3) then -- it may be no number: 0/0
+  elseif not (whole(level) >= 0 and whole(level) <= 3) then -- it may be NaN
     error({err = "ERR Invalid debug level."})
   end
 end
@@ -285,7 +285,7 @@ function redis.setresp(...)
   protocol = whole(...)
 end
 
--- The log holds what a script has written, whatever it asks for.
+-- A script's writes are always replicated, whatever it requests.
 function redis.set_repl(...)
   if select("#", ...) ~= 1 then
     error({err = "ERR redis.set_repl() requires two arguments."})
@@ -306,7 +306,7 @@ function redis.breakpoint()
   return false
 end
 
--- ---- Replies, in the words of the client's protocol ----
+-- ---- Reply encoding ----
 
 local encode -- a function of a value, the client's protocol, and how deep the value lies
 
@@ -417,7 +417,7 @@ end
 
 -- ---- Libraries of functions ----
 
-local registered -- by the library that loads now: a row for each function, by its name
+local registered -- the functions of the library being loaded, by name
 
 local function refuse(mistake)
   error({err = "ERR " .. mistake})
@@ -508,7 +508,7 @@ local library_globals = setmetatable({redis = protected(setmetatable({
   log = redis.log, register_function = register_function,
 }, strict))}, strict)
 
--- End a library that loads for longer. It has no pcall, and can't catch the error.
+-- Abort a library that takes longer to load. It has no pcall, and can't catch the error.
 local function limit_load(seconds)
   local end_s = clock() + seconds
   sethook(function()
@@ -518,7 +518,7 @@ local function limit_load(seconds)
   end, "", 10000)
 end
 
--- The rows of its functions, or nothing and the mistake.
+-- Returns the library's functions, or nil and the error.
 local function load_library(chunk)
   registered = {}
   visible.__index = library_globals
@@ -537,10 +537,10 @@ end
 
 -- ---- One script or function ----
 
-local script, source -- that runs, and what its code is called
+local script, source -- the running function, and its chunk name
 
--- A call that ends the script has taken its place, so nothing tells from which line it came.
--- That of "end" does not count, unless it is the only one.
+-- Guess the line of a tail call, whose frame is gone: the script's only active line, if it has one.
+-- The line of "end" does not count, unless it is the only one.
 local function only_line()
   local info, found = getinfo(script, "SL"), nil
   for line in next, info.activelines or {} do

@@ -1,26 +1,22 @@
-"""Which rows of the state the process for scripts has.
+"""Keeps the script worker's cached rows and scripts in sync with the store.
 
-In the store every value is rows: one for its key, and one for each of its blocks. The process keeps
-those that scripts have needed, so that a hot queue does not travel again in every turn.
+A value is stored as rows: one for its key, and one for each block. The worker caches the rows that
+scripts have needed, so a hot queue is not resent with every script batch. A new worker has nothing.
 
-Rule 1: the process believes only what this side has sent. What its scripts have changed, it forgets
-when the next turn begins, unless the changed rows come back with that turn. So it never matters
-whether their entry was applied, or whether it did here what it did there. Turns that overlap are like one
-long turn: their changes are forgotten after the last one.
-Rule 2: a row that was sent is noted here, under the store lock. If it changes after that, the next turn
-begins with the row as it is now. All changes of rows are reported in one place (``kvstore/data/engine/dirty_rows.py``),
-on which the disk relies too.
+Rule 1: the worker trusts only what the server has sent. It discards its scripts' changes when the
+next batch starts, unless that batch resends the changed rows. So it never matters whether their
+entry was applied, or had the same effect in the store. Overlapping batches count as one: their
+changes are discarded after the last.
+Rule 2: each sent row is recorded here, under the store lock. If it changes later, the next batch
+starts with its current value. All row changes are reported in one place
+(``kvstore/data/engine/dirty_rows.py``), which persistence relies on too.
 
-It follows that when scripts begin, each row in the process is that of their basis
-(``transactions.Basis``). If anything has changed since, their entry does nothing. And if a script asks
-for a row after such a change, the turn ends at once, and runs again.
+So when a batch starts, every row in the worker matches the batch's read version (``ReadVersion``).
+If anything changes after that, the batch's entry is a no-op. If a script fetches a row after such a
+change, the batch aborts immediately and reruns.
 
-The process may forget rows on its own, and ask for them again. What is noted here is then too much,
-which does no harm. The other end is ``kvstore/scripts/worker_state.py``.
-
-What the process for scripts has got from this node: scripts, and rows of the state.
-
-It keeps them for later turns. A new process has nothing. Thread ``script-turns``.
+The worker may drop rows on its own and fetch them again. The record here is then a harmless
+superset. Runs on the thread ``script-turns``. The other end is ``kvstore/scripts/worker_state.py``.
 """
 
 from __future__ import annotations
@@ -39,30 +35,30 @@ from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, ScriptC
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES, KeyValueStore
 
-# The database and the name of a key.
+# A key's database and name.
 Key = tuple[int, bytes]
 
 
 class Supply:
-    """Gives the process what a turn needs, and it has not got yet."""
+    """Sends the worker the scripts and rows that a batch needs and it does not have yet."""
 
     def __init__(self, machine: StoreMachine, cache: ScriptCache) -> None:
         self._machine = machine
         self._cache = cache
-        self._codes: dict[bytes, int] = {}  # the sizes of the scripts that it has
-        self._flushes_count = 0  # that it knows of
-        self._rows: SentRows | None = None  # None: it has none
+        self._codes: dict[bytes, int] = {}  # the scripts that the worker has
+        self._flushes_count = 0  # the script flushes that the worker has seen
+        self._rows: SentRows | None = None  # None: the worker has no rows
 
     def begin_anew(self) -> None:
-        """Another process has been started."""
+        """Forget everything sent, because a new worker has started."""
         self._codes.clear()
         self._rows = None
 
     def codes(self, scripts: Mapping[bytes, bytes | None]) -> tuple[bool, Mapping[bytes, bytes]]:
-        """Whether the process has to forget all scripts, and which of these it then lacks.
+        """Return whether the worker must drop all scripts, and which of these it then lacks.
 
-        Called when all is applied that others have loaded or deleted. If this node does not lead, the
-        process hears of nothing.
+        Call this once all earlier SCRIPT LOADs and flushes are applied. The worker is told nothing
+        if this node does not lead.
         """
         flushes_count = self._cache.flushes_count
         is_full = len(self._codes) > SCRIPTS_MAX or sum(self._codes.values()) > SCRIPTS_BYTES_MAX
@@ -79,7 +75,7 @@ class Supply:
         return forgets, lacking
 
     def has_all(self, named: Iterable[Key]) -> bool:
-        """Whether the process can go on with what it has, and has these keys."""
+        """Whether the worker's cache is still valid and has these keys."""
         with self._machine.lock:
             sent = self._rows
             return (
@@ -89,7 +85,7 @@ class Supply:
     # ---- The caller holds the store lock ----
 
     def rows(self, named: Iterable[Key]) -> tuple[bytes, Sequence[Argv]]:
-        """Which rows the process has to forget, and those that it gets: what has changed, and these keys."""
+        """Return which rows the worker must drop, and the changed and newly declared rows to send."""
         store, sent = self._machine.store, self._rows
         if sent is not None and sent.is_good_for(store):
             return b"CHANGED", [*sent.news(), *sent.lacking(named)]
@@ -99,7 +95,7 @@ class Supply:
         return b"ALL", [*sent.news(), *sent.lacking(named)]
 
     def is_on_basis(self, turn: Turn) -> bool:
-        """Whether the store has the state on which the scripts of a turn run."""
+        """Whether the store still has the state that the batch is running on."""
         store, sent, before = self._machine.store, self._rows, turn.before
         assert sent is not None
         if store is not sent.store or store.revision != turn.basis.revision:
@@ -109,23 +105,23 @@ class Supply:
         )
 
     def answer(self, question: Argv) -> Sequence[Argv]:
-        """More rows. Raises LookupError or ValueError for what no honest process asks."""
+        """Answer a worker's query. Raises LookupError or ValueError if it is malformed."""
         assert self._rows is not None
         return self._rows.answer(question)
 
 
-# What the process keeps. Beyond it, it forgets all rows, and has to ask for those in use: a queue of
-# 100,000 jobs takes a quarter of this.
+# The worker's cache limit. Beyond it, the worker drops all rows and refetches those in use. A queue
+# of 100,000 jobs takes a quarter of this.
 ROWS_BYTES_MAX: Final = 256 * 1024 * 1024
 _ROW_OVERHEAD_BYTES: Final = 300
-# The same for rows that it asks for ahead: rows may be long, and nobody may need them.
+# The limit on prefetched rows per query: they may be large, and may go unused.
 AHEAD_BYTES_MAX: Final = 1024 * 1024
 
-_ID_BYTES: Final = 8  # that a block's key begins with, and that follow the first byte of a pointer
+_ID_BYTES: Final = 8  # the value id that starts a block key and follows a pointer's first byte
 
 
 class _CopiedBlocks(Copied):
-    """The process hears of all blocks of a value that it knows: it has to know where they are."""
+    """Tracks every block of each value that the worker knows, since it needs their directory."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -145,27 +141,27 @@ class _CopiedBlocks(Copied):
 
 
 class SentRows:
-    """The rows of one store that the process has. The caller holds the store lock."""
+    """The rows of one store that the worker has. The caller holds the store lock."""
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store
-        self.level = store.agreement.level  # on which it depends how values are kept
+        self.level = store.agreement.level  # it determines how values are stored
         self._size_bytes = 0
         self._keys: dict[int, Copied] = {}  # by database
-        self._databases: Sequence[int] = ()  # what the process was told of them
+        self._databases: Sequence[int] = ()  # the last DATABASES row sent
         self._blocks = _CopiedBlocks()
         self._store_blocks: Blocks = store.keys.blocks
         self._libraries_version = 0
         self._store_blocks.changes.copied = self._blocks
 
     def close(self) -> None:
-        """The process is gone, or has to forget all."""
+        """Stop tracking changes, because the worker is gone or must drop all rows."""
         for number in self._keys:
             self.store.databases[number].changes.copied = None
         self._store_blocks.changes.copied = None
 
     def is_good_for(self, store: KeyValueStore) -> bool:
-        """Whether the process may go on with what it has."""
+        """Whether the worker may keep its cached rows."""
         copies = (*self._keys.values(), self._blocks)
         return (
             store is self.store
@@ -175,10 +171,10 @@ class SentRows:
         )
 
     def last_id(self) -> bytes:
-        """The last number that a value or block got: see ``Blocks``."""
+        """Return the last id given to a value or block: see ``Blocks``."""
         return self._store_blocks.get(b"") or b"0"
 
-    # ---- Rows, as ``kvstore/scripts/worker_protocol.py`` has them ----
+    # ---- Rows, in the format of ``kvstore/scripts/worker_protocol.py`` ----
 
     def news(self) -> Iterator[Argv]:
         """The rows that have changed since they were sent."""
@@ -189,7 +185,7 @@ class SentRows:
         changed, self._blocks.changed = self._blocks.changed, {}
         for key in changed:
             yield self._block_row(key)
-        yield self._block_row(b"")  # which counts the ids
+        yield self._block_row(b"")  # the id counter
         version = self.store.system_version(LIBRARIES)
         if version != self._libraries_version:
             self._libraries_version = version
@@ -200,7 +196,7 @@ class SentRows:
             yield (b"DATABASES", *(b"%d" % number for number in databases))
 
     def _copied(self, number: int) -> Copied:
-        """What the process has of a database."""
+        """Return a database's change tracker, creating it if needed."""
         if number not in self._keys:
             self._keys[number] = self.store.databases[number].changes.copied = Copied()
         return self._keys[number]
@@ -216,7 +212,7 @@ class SentRows:
                 yield from self._rows(number, (key,))
 
     def answer(self, question: Argv) -> Sequence[Argv]:
-        """Raises LookupError or ValueError for what no honest process asks."""
+        """Answer a worker's query. Raises LookupError or ValueError if it is malformed."""
         match question:
             case [b"ROWS", number, count, *keys]:
                 return [*self._asked_rows(int(number), keys[: int(count)], keys[int(count) :])]
@@ -235,7 +231,7 @@ class SentRows:
         raise ValueError
 
     def _uses(self, what: bytes, number: int, key: bytes, *numbers: int) -> Argv:
-        """What OBJECT says about the uses of a key: a number, or an error after it."""
+        """Return the answer for OBJECT IDLETIME or FREQ: a number, optionally followed by an error."""
         uses = self.store.moment.uses
         try:
             if what == b"FREQ":
@@ -246,7 +242,7 @@ class SentRows:
             return (b"USES", b"0", str(error).encode())
 
     def _asked_rows(self, number: int, keys: Argv, ahead: Argv) -> Iterator[Argv]:
-        """The rows of keys, and of those that may be needed soon as long as they are short."""
+        """Yield the requested keys' rows, and prefetched ones up to PREFETCH_BYTES_MAX."""
         held, copied = self.store.databases[number], self._copied(number)
         missing = [key for key in (*keys, *ahead) if key not in held]
         for key in missing:
@@ -259,7 +255,7 @@ class SentRows:
                 yield from self._rows(number, (key,))
 
     def _rows(self, number: int, keys: Iterable[bytes]) -> Iterator[Argv]:
-        """The rows of keys, and where their blocks are."""
+        """Yield the keys' rows, and the directories of their collections."""
         held = self.store.databases[number]
         for key in keys:
             yield self._key_row(number, key)
@@ -294,7 +290,7 @@ class SentRows:
         return (b"BLOCK", key, block)
 
     def _directory(self, pointer: bytes) -> Iterator[Argv]:
-        """Where the blocks of a collection are, and those at both ends."""
+        """Yield a collection's directory, and its first and last blocks."""
         directory = self._store_blocks.directory(pointer)
         self._blocks.ids.add(pointer[1:])
         counts = struct.pack(f">{len(directory.counts)}I", *directory.counts)

@@ -1,29 +1,31 @@
-"""Scripts on the primary: their turns, and their writes.
+"""The script scheduler: batches scripts, runs them in the worker, and commits their writes.
 
-Scripts that wait are run in *turns*. All scripts of a turn run one after the other in a process of
-their own (``kvstore/scripts/worker_process.py``), each on what those before it have written. What they wrote
-goes into one entry of the log, together with the state that they saw (``transactions.Basis``).
+Waiting scripts run in *script batches*, one after another in the script worker
+(``kvstore/scripts/worker_process.py``), each seeing the writes of those before it. The batch's
+writes go into one log entry, together with the version of the state that it read (``ReadVersion``).
+This is optimistic concurrency control.
 
-Rule 1: safety rests on the basis. If anything has changed between what a turn read and its entry, the
-entry does nothing, on every node, and the scripts run again. The process may have read it in an earlier
-turn: ``kvstore/scripts/row_sync.py`` says why that is still the state of the basis.
-Rule 2: the gate gives progress. While it is closed, the writes of other clients wait instead of
-spoiling the basis. It opens whatever happens, and after a moment even for a script that goes on:
-an endless loop must not hold up others.
-Rule 3: short scripts go first. One that takes long while others wait is ended, and begins again in a
-turn of its own, which gets half of the time at most. So clients with endless loops hold up others for
-a moment each, and never for good, unless an operator has given scripts any time.
-Rule 4: a script is answered when its turn's entry is applied. The turn of scripts that have written
-nothing needs no entry, but has to confirm that this node still leads, as any read does.
-Rule 5: if many scripts wait, and nobody else, turns *overlap*. A turn is *held* until the next one runs in
-the process, on the state that the first has left there. Only then the entry of the first is made and
-applied. The second has an entry only if the store has come to that very state.
-Rule 6: a secondary runs scripts too, but keeps nothing that they write: ``kvstore/scripts/speculative.py`` says what
-becomes of them. They need no gate and no entry.
-Rule 7: whatever goes wrong with a script, its client gets an error, and the node goes on. A script that
-ended this node could end all others too: each next primary would run it.
+Rule 1: safety rests on the read version. If anything changed between the batch's reads and its
+entry, the entry is a no-op on every node and the scripts rerun. The worker may have cached rows in
+an earlier batch: ``kvstore/scripts/row_sync.py`` explains why they still match the read version.
+Rule 2: the write gate ensures progress. While it is closed, other clients' writes wait instead of
+causing a conflict. It always reopens, after a short timeout even if the script is still running: an
+endless loop must not block others.
+Rule 3: short scripts go first. A script that runs long while others wait is killed, and restarts in
+a batch of its own, which gets at most half of the time. So endless loops delay other clients only
+briefly, unless an operator has lifted the time limit.
+Rule 4: a script is answered when its batch's entry is applied. A read-only batch needs no entry,
+but must confirm leadership like any read.
+Rule 5: if many scripts are waiting and no other write is, batches *overlap*. A batch is *held*
+until the next one is running in the worker, on the state that the first left there. Only then is
+the first one's entry proposed and applied. The second gets an entry only if the store reached
+exactly that state.
+Rule 6: a secondary runs scripts too, but discards their writes: see
+``kvstore/scripts/speculative.py``. Such runs need no gate and no entry.
+Rule 7: whatever goes wrong with a script, its client gets an error and the node survives. A script
+that crashed this node could crash them all, because each new primary would run it.
 
-Thread ``script-turns``. Read on in ``kvstore/scripts/runner.py``, the other end of the pipe.
+Runs on the thread ``script-turns``. ``kvstore/scripts/runner.py`` is the worker's side.
 """
 
 from __future__ import annotations
@@ -62,36 +64,37 @@ from raft.util.fatal import Guard
 
 log = logging.getLogger(__name__)
 
-# In a turn. The writes of others wait meanwhile, and if they spoil it, all of it runs again.
+# Per batch. Other writes wait meanwhile, and a conflict reruns the whole batch.
 JOBS_MAX: Final = 200
-STEPS_MAX: Final = 500  # of these jobs, unless a single one has more
-SHORT_S: Final = 0.5  # that a script may take while others wait
-# How long a turn waits for as many scripts as the last one had. Their clients have just been
-# answered, and most of them ask again: one turn for all costs less than two.
+STEPS_MAX: Final = 500  # per batch, unless a single request has more
+SHORT_S: Final = 0.5  # how long a script may run while others wait
+# How long a batch waits to reach the size of the previous one. Those clients were just answered and
+# most will send again, and one batch costs less than two.
 GATHER_S: Final = 0.002
-# Scripts that wait and will take so long in the process are run in two turns, which overlap. For less,
-# a turn more is not worth its entry.
+# Waiting scripts that will take this long in the worker are split into two overlapping batches.
+# Below that, the extra entry is not worth it.
 OVERLAP_S_MIN: Final = 0.002
-# How long turns do not overlap after one that could not.
+# How long overlapping stays off after it has failed.
 APART_S: Final = 0.1
-# What scripts may write until the process forgets it: see ``kvstore/scripts/row_sync.py``.
+# How much scripts may write before the worker must discard its changes: see
+# ``kvstore/scripts/row_sync.py``.
 KEPT_BYTES_MAX: Final = 2 * 1024 * 1024
-_KEPT_OVERHEAD_BYTES: Final = 500  # of each command
-# How long a script waits for a row while the last turn is committed. Its own time is running.
+_KEPT_OVERHEAD_BYTES: Final = 500
+# How long a row fetch waits for the previous batch to commit. It counts toward the script's time.
 ROW_S: Final = 0.2
 
-# How the commands begin that call a script or a function.
+# The command prefixes that SCRIPT KILL and FUNCTION KILL apply to.
 _CALLS: Final = {"SCRIPT": "EVAL", "FUNCTION": "FCALL"}
 
 
 class NotBusyError(BadRequestError):
-    """No script takes long, so there is none to end."""
+    """No script is running long enough to be killed."""
 
     resp_code = "NOTBUSY"
 
 
 class OtherKindError(BadRequestError):
-    """SCRIPT KILL ends no functions, and FUNCTION KILL nothing else."""
+    """SCRIPT KILL was used on a function, or FUNCTION KILL on a script."""
 
     resp_code = "BUSY"
 
@@ -112,11 +115,11 @@ class Scripts:
         next_time_us: Callable[[], int],
         redis_version: str,
     ) -> None:
-        """``shortage`` returns the error for writes that add data; None: there is room.
+        """``write_rejection`` returns the error for writes that add data, if any.
 
-        ``with_evictions`` adds commands to others that make room for them, if that is needed.
-        ``may_follow`` says whether another primary may take what scripts have written here.
-        ``next_time_us`` is what TIME says at this node.
+        ``with_evictions`` appends any evictions that writes need. ``forward_to_leader`` reports
+        whether a batch's entry may be forwarded to a new primary. ``next_time_us`` is this node's
+        TIME.
         """
         self.gate = Gate(node.loop.wake)
         node.hold_back_when(lambda: self.gate.is_closed)
@@ -132,32 +135,36 @@ class Scripts:
         self._observer = observer
         self._next_time_us = next_time_us
         self._redis_version = redis_version
-        # Guards the next four, ``_is_busy`` and ``_present``. Notified when a job comes, and to stop.
+        # Guards the next four fields, ``_is_busy`` and ``_current_step``. Notified on a new request
+        # and on stop.
         self._changed = threading.Condition()
-        self._jobs: deque[Job] = deque()  # that have not run yet
-        self._again: deque[Sequence[Job]] = deque()  # turns that come before these
-        self._attempts: deque[Attempt] = deque()  # of a node that follows
+        self._jobs: deque[Job] = deque()  # requests that have not run yet
+        self._again: deque[Sequence[Job]] = deque()  # batches that go before the queue
+        self._attempts: deque[Attempt] = deque()  # on a secondary
         self._is_stopping = False
-        self._is_busy = False  # the scripts of a turn take long
-        # What runs then: the commands of one step, and their seconds.
+        self._is_busy = False  # a batch is running long
+        # While busy: the commands of the running step, and its duration in seconds.
         self._present: tuple[Sequence[Argv], float] | None = None
-        # These belong to the thread; ``kill`` only reads them.
+        # Owned by the thread; ``kill`` only reads them.
         self._process: ScriptProcess | None = None
-        self._supply = Supply(machine, self.cache)  # what it has got
-        self._held: Turn | None = None  # its entry is made while the next turn runs
-        self._last_count = 0  # of the jobs in the last turn
-        self._jobs_max = JOBS_MAX  # for which a turn has time, by those before it
-        self._apart_until_s = 0.0  # turns do not overlap before
-        self._job_s = 0.0  # that a job of the last turn took in the process
-        self._kept_bytes = 0  # what scripts wrote since the process has forgotten what they changed
-        self._slow: deque[Job] = deque()  # each one runs alone
-        self._slow_from_s = 0.0  # when the next one of these may run
-        self._gives_way = False  # the present script has been ended for the sake of others
+        self._supply = Supply(machine, self.cache)
+        self._held: Turn | None = None  # its entry is proposed while the next batch runs
+        self._last_count = 0  # requests in the previous batch
+        self._jobs_max = JOBS_MAX  # what fits in a batch's time, judging by earlier ones
+        self._apart_until_s = 0.0
+        self._job_s = 0.0  # the previous batch's worker time per request
+        self._kept_bytes = 0  # written since the worker last discarded its changes
+        self._slow: deque[Job] = deque()  # each runs alone
+        self._slow_from_s = 0.0  # when the next slow request may run
+        self._gives_way = False  # the running script was killed so that others can run
 
     # ---- Any thread ----
 
     def submit(self, jobs: Sequence[Job]) -> None:
-        """Run these. Each one's ``on_done`` is called once, on any thread, and must not wait."""
+        """Queue requests. Each ``on_done`` is called once, on any thread, and must not block.
+
+        Continues in ``_execute_batch`` on script-turns.
+        """
         with self._changed:
             if not self._is_stopping:
                 self._jobs += jobs
@@ -166,11 +173,11 @@ class Scripts:
         _fail(jobs, NoLeaderError("the node is stopping"))
 
     def attempt(self, attempt: Attempt) -> None:
-        """Run these jobs on the state of this node, which need not lead. Nothing that they write is kept."""
+        """Queue a speculative run on the local state. Its writes are discarded."""
         with self._changed:
             if not self._is_stopping:
                 if attempt.tries_count:
-                    self._attempts.appendleft(attempt)  # it began before the others
+                    self._attempts.appendleft(attempt)  # it started before the others
                 else:
                     self._attempts.append(attempt)
                 self._changed.notify()
@@ -179,16 +186,16 @@ class Scripts:
 
     @property
     def present(self) -> tuple[Sequence[Argv], float] | None:
-        """The commands that take long now, one of them a script, and how many seconds they have taken."""
+        """The commands of a long-running step and its duration in seconds, or None."""
         with self._changed:
             return self._present if self._is_busy else None
 
     def kill(self, kind: str) -> None:
-        """End the script that takes long, if it is a SCRIPT or a FUNCTION, as ``kind`` says.
+        """Kill the long-running script, if it matches ``kind``: SCRIPT or FUNCTION.
 
-        Raises NotBusyError, or OtherKindError.
+        Raises NotBusyError or WrongKillCommandError.
         """
-        with self._changed:  # so that it can't hit a turn that has ended, or the next one
+        with self._changed:  # so that it can't hit a finished batch, or the next one
             run = self._present[0] if self._is_busy and self._present else ()
             names = [registry.lookup(argv).name for argv in run]
             kinds = [
@@ -204,13 +211,13 @@ class Scripts:
             self._process.kill(f"Script killed by user with {kind} KILL")
 
     def start(self, on_fatal: Callable[[BaseException], None]) -> None:
-        """``on_fatal`` is called if the thread dies."""
+        """Start the scheduler thread. ``on_fatal`` is called if it dies."""
         threading.Thread(
             target=self._run, args=(on_fatal,), name="script-turns", daemon=True
         ).start()
 
     def stop(self) -> None:
-        """End the process. Scripts that have not begun get a definite error."""
+        """Kill the worker. Scripts that have not started get a definite error."""
         with self._changed:
             self._is_stopping = True
             self._changed.notify()
@@ -228,12 +235,12 @@ class Scripts:
                     else:
                         self._do(task)
         finally:
-            self.gate.open()  # a turn that was held may have left it closed
+            self.gate.open()  # a held batch may have left it closed
             if self._process is not None:
                 self._process.close()
 
     def _take(self) -> Sequence[Job] | Attempt:
-        """The jobs of the next turn; none when the node stops."""
+        """Wait for the next batch or speculative run. Returns an empty list when the node stops."""
         with self._changed:
             while not self._is_stopping:
                 if self._attempts and self._held is None:
@@ -261,7 +268,7 @@ class Scripts:
         return []
 
     def _next_attempt(self) -> Attempt:
-        """All that wait, as far as they fit into a turn. The caller holds ``_changed``."""
+        """Merge as many queued speculative runs as fit in a batch. The caller holds ``_changed``."""
         attempt = self._attempts.popleft()
         while self._attempts and len(attempt.jobs) + len(self._attempts[0].jobs) <= JOBS_MAX:
             earlier, attempt = attempt, self._attempts.popleft()
@@ -269,7 +276,7 @@ class Scripts:
         return attempt
 
     def _next_count(self) -> int:
-        """How many of the jobs that wait run now: all, or half of those that there are."""
+        """Return how many queued requests to run now: all that fit, or half if batches can overlap."""
         count = len(self._jobs)
         held = len(self._held.jobs) if self._held is not None else 0
         if self._may_overlap(count + held):
@@ -283,15 +290,15 @@ class Scripts:
         return max(1, fits)
 
     def _may_overlap(self, count: int) -> bool:
-        """Whether two turns with so many jobs may."""
+        """Whether ``count`` requests are worth two overlapping batches."""
         return count * self._job_s >= OVERLAP_S_MIN and time.monotonic() >= self._apart_until_s
 
     def _repeat(self, turn: Turn) -> None:
-        """Something has come between: run these again, while others wait long enough."""
+        """Requeue a batch after a conflict, with a longer gate timeout."""
         for job in turn.jobs:
             job.patience_s = max(PATIENCE_S, 2 * (time.monotonic() - turn.began_s))
         waiting = self._machine.store.jobs
-        # Each one once, and without those of other nodes that an earlier primary has done.
+        # Deduplicate, and drop forwarded requests that an earlier primary has completed.
         due = {job.name or id(job): job for job in turn.jobs if not job.name or job.name in waiting}
         if due:
             with self._changed:
@@ -327,10 +334,10 @@ class Scripts:
             self._sort_out(jobs, error)
         except Exception as error:  # noqa: BLE001  # see rule 7
             self._finish_held()
-            process.close()  # nobody knows what it was told
+            process.close()  # the worker's state is unknown
             with self._changed:
                 self._process, self._is_busy = None, False
-                if len(jobs) > 1:  # one of them is to blame, and gets the error alone
+                if len(jobs) > 1:  # rerun them singly, so that only the culprit fails
                     self._again.extendleft([job] for job in reversed(jobs))
                     return
             _fail(jobs, surprise(error))
@@ -343,7 +350,7 @@ class Scripts:
                 self.gate.open()
 
     def _try(self, attempt: Attempt) -> None:
-        """Run jobs on the state of this node, and let ``attempt`` decide what becomes of them."""
+        """Run requests on the local state. Continues in ``SpeculativeRunner._on_run_end``."""
         attempt.turn = None
         try:
             process = self._usable_process()
@@ -366,12 +373,12 @@ class Scripts:
             if not isinstance(error, KVError):
                 surprise(error)
             if self._process is not None:
-                self._process.close()  # nobody knows what it was told
+                self._process.close()  # the worker's state is unknown
                 self._process = None
         attempt.on_end(attempt)
 
     def _go_on(self, turn: Turn) -> None:
-        """The scripts of a turn have ended: see to its entry."""
+        """Rerun, hold or commit a batch that the worker has finished."""
         if turn.rest:
             self._jobs_max = len(turn.jobs)
             with self._changed:
@@ -390,10 +397,10 @@ class Scripts:
             turn.end.has_come.wait()
 
     def _sort_out(self, jobs: Sequence[Job], error: JobFailedError) -> None:
-        """The process has ended amid a turn: one job is to blame, and the others run again.
+        """Blame one request for the worker's death, and rerun the others.
 
-        Those that were before it come first, since they are known to end. Nothing new joins them: it
-        could be the next one that does not.
+        The earlier requests go first, since they are known to finish. No new request joins them: it
+        could be the next that does not.
         """
         place, step = step_of(jobs, error.number)
         blamed, others = jobs[place], [jobs[:place], jobs[place + 1 :]]
@@ -408,7 +415,7 @@ class Scripts:
             self._again.extendleft(filter(None, reversed(others)))
 
     def _usable_process(self) -> ScriptProcess:
-        """The process, or a new one. Raises KVError."""
+        """Return the worker, starting a new one if needed. Raises KVError."""
         if self._process is not None and self._process.is_killed:
             self._process.close()
             self._process = None
@@ -416,11 +423,11 @@ class Scripts:
             try:
                 self._process = ScriptProcess(self._redis_version)
             except OSError as error:
-                raise BusyError(f"no process for scripts can be started now: {error}") from None
+                raise BusyError(f"the script worker can't be started now: {error}") from None
             self._supply.begin_anew()
         return self._process
 
-    # ---- What the process is told, and asks ----
+    # ---- Talking to the worker ----
 
     def _run_scripts(
         self, process: ScriptProcess, jobs: Sequence[Job], attempt: Attempt | None = None
@@ -434,9 +441,9 @@ class Scripts:
         else:
             turn, forgets_rows, rows = self._begin_attempt(attempt, orders.keys)
             digit = ASK_FOR_TIME
-            # The others have to know a script too, so what came with EVAL does not count by itself.
+            # Other nodes must know the script too, so code that came with EVAL is not enough.
             orders.scripts, orders.called = dict.fromkeys(orders.scripts), []
-        # Not before: who has lost a right must not see what was written since.
+        # Resolve users only now: one who lost a permission must not see later writes.
         is_blocked = self._machine.store.has_blocked_clients
         commands = [*orders.rows(self._find_user, has_blocked_clients=is_blocked)]
         forgets, codes = self._supply.codes(orders.scripts)
@@ -473,7 +480,7 @@ class Scripts:
     def _begin(
         self, jobs: Sequence[Job], named: Iterable[tuple[int, bytes]]
     ) -> tuple[Turn, bytes, Sequence[Argv]]:
-        """A turn, the rows that the process has to forget for it, and those that it gets."""
+        """Return a new batch, which rows the worker must drop, and the rows to send."""
         if (held := self._held) is not None:
             if self._supply.has_all(named):
                 basis = Basis(held.end.left[0], max(self._node.stamp_ms(), held.basis.now_ms))
@@ -488,7 +495,7 @@ class Scripts:
     def _begin_attempt(
         self, attempt: Attempt, named: Iterable[tuple[int, bytes]]
     ) -> tuple[Turn, bytes, Sequence[Argv]]:
-        """The same, for jobs that wait for nobody's entry. Raises NoLeaderError if these have to begin anew."""
+        """Like ``_start_batch``, behind the run's barrier. Raises NoLeaderError if that is outdated."""
         since = attempt.since
         now_ms = since.cluster_ms or self._node.cluster_clock.now_ms()
         with self._machine.lock:
@@ -499,7 +506,7 @@ class Scripts:
     def _begin_now(
         self, jobs: Sequence[Job], named: Iterable[tuple[int, bytes]], now_ms: int, term: int
     ) -> tuple[Turn, bytes, Sequence[Argv]]:
-        """The same, on the present state. The caller holds its lock."""
+        """Start a batch at the store's current revision. The caller holds the store lock."""
         self._kept_bytes = 0
         store = self._machine.store
         turn = Turn(jobs, Basis(store.revision, max(now_ms, store.last_stamp_ms)), term)
@@ -517,7 +524,7 @@ class Scripts:
             return self._supply.answer(question)
 
     def _on_wait(self, process: ScriptProcess, turn: Turn, script_s: float) -> None:
-        """A turn takes long. Its present script has taken ``script_s`` so far."""
+        """Open the gate or preempt the script if a batch runs long. ``script_s`` is its time so far."""
         with self._changed:
             self._is_busy = True
             place, step = step_of(turn.jobs, process.step)
@@ -530,7 +537,7 @@ class Scripts:
             process.kill("others wait")
 
     def _end(self, process: ScriptProcess, turn: Turn, results: Sequence[Argv]) -> None:
-        """The scripts of a turn have ended. Raises NONSENSE, also if they were killed just before."""
+        """Store the worker's results. Raises MALFORMED_MESSAGE_ERRORS, also if it was just killed."""
         with self._changed:
             self._is_busy = False
             if process.is_killed:
@@ -541,12 +548,12 @@ class Scripts:
         else:
             turn.read(results)
 
-    # ---- The entry ----
+    # ---- Committing a batch ----
 
     def _may_hold(self, turn: Turn) -> bool:
-        """Whether the entry of a turn may wait until the next one runs: if enough scripts wait.
+        """Whether enough scripts are waiting to hold this batch's entry until the next batch runs.
 
-        The gate stays closed then, so nobody may wait for that.
+        The gate stays closed meanwhile, so no write may be waiting at it.
         """
         if self.gate.has_kept:
             self._apart_until_s = time.monotonic() + APART_S
@@ -566,11 +573,11 @@ class Scripts:
             self._finish(held)
 
     def _finish(self, turn: Turn) -> None:
-        """Propose what the scripts wrote, or say why that can't be done."""
+        """Propose the batch's writes, or fail its requests."""
         try:
             self._propose(turn)
         except Exception as error:  # see rule 7
-            # Jobs that did not fit in run again.
+            # Requests that did not fit in the entry run again.
             if not isinstance(error, KVError | RaftError):
                 log.error("what scripts wrote could not be proposed", exc_info=error)
                 error = OutcomeUnknownError(f"this node failed as it wrote ({error!r:.200})")
@@ -578,6 +585,7 @@ class Scripts:
             turn.end.has_come.set()
 
     def _propose(self, turn: Turn) -> None:
+        """Propose the entry, or a read barrier if nothing was written. Continues in ``_notify_clients``."""
         for number, job in enumerate(turn.jobs):
             if job.name:
                 turn.writes[number] = [_answer(job, turn.replies[number], turn.writes[number])]
@@ -595,7 +603,7 @@ class Scripts:
             payload = encode_batch(turn.basis.now_ms, batch, level)
             self._machine.store.expect(payload, turn.basis.now_ms, batch)
             self._kept_bytes += len(payload) + _KEPT_OVERHEAD_BYTES * sum(map(len, turn.writes))
-            # Another primary may have it too: it does nothing if something has come between.
+            # A new primary may commit it too: after a conflict it is a no-op.
             self._node.propose_later(
                 [payload], on_done, may_follow=self._may_follow(), keeps_place=True
             )
@@ -603,7 +611,7 @@ class Scripts:
             self._node.read_later(on_done)
 
     def _shorten(self, turn: Turn) -> None:
-        """If one entry can't hold what all jobs wrote, the last ones run again after the others."""
+        """Cut the batch to what fits in one entry, and rerun the remaining requests."""
         count = size_bytes = 0
         for writes in turn.writes:
             for _, argv in writes:
@@ -617,20 +625,18 @@ class Scripts:
         if not count:
             does = "write and return together, at a secondary," if rest[0].name else "write"
             text = f"a script may {does} {COMMANDS_BYTES_MAX} bytes at most"
-            rest[0].fail(
-                len(turn.steps_s[0]) - 1, TooLargeError(text)
-            )  # the last one that was done
+            rest[0].fail(len(turn.steps_s[0]) - 1, TooLargeError(text))  # the last step that ran
             rest = rest[1:]
         if rest:
             with self._changed:
                 self._again.appendleft(rest)
         turn.jobs, turn.writes = turn.jobs[:count], turn.writes[:count]
         turn.replies, turn.messages = turn.replies[:count], turn.messages[:count]
-        # Nobody knows how many calls were those of the others, which will call again.
+        # The counts are not per request, and the cut requests will call again.
         turn.calls = Calls(shown=turn.calls.shown)
 
     def _tell(self, turn: Turn, pending: Pending) -> None:
-        """The entry is applied, or the read confirmed, or this node does not lead any more."""
+        """Answer or rerun the batch once its entry is applied, its read is confirmed, or either fails."""
         if pending.error is not None:
             turn.end.has_come.set()
             error = pending.error
@@ -642,9 +648,9 @@ class Scripts:
         if pending.results:
             ((reply, _), *_), *_ = pending.results
             revision = pending.results[-1][-1][1]  # evictions may have followed
-            is_valid = reply is not None  # else the entry has done nothing
+            is_valid = reply is not None  # None: a conflict made the entry a no-op
         else:
-            # Else another node may have led meanwhile, or have all keys.
+            # Otherwise another node may have led meanwhile, or the keys have migrated.
             is_valid = pending.term == turn.term and not self._machine.store.moved_away
         if not is_valid:
             self._repeat(turn)
@@ -657,7 +663,7 @@ class Scripts:
         self._observer.note(turn.calls)
         now_s = time.monotonic()
         for number, job in enumerate(turn.jobs):
-            if not job.name:  # else its own node does this
+            if not job.name:  # a forwarded request is recorded by its own node
                 if number in turn.calls.shown:
                     self._observer.show(turn.calls.shown[number])
                 took_s, count = now_s - job.began_s, len(turn.replies[number] or ())
@@ -666,13 +672,13 @@ class Scripts:
 
 
 def _answer(job: Job, replies: Sequence[Reply] | None, writes: Sequence[Write]) -> Write:
-    """What ends a job from another node: its replies go with its writes."""
+    """Return the command that answers a forwarded request, with its replies and its writes."""
     encoded = [reply.data for reply in replies or () if isinstance(reply, EncodedReply)]
     return PLAIN, answer_request(job.name, encoded, writes)
 
 
 def surprise(error: Exception) -> KVError:
-    """What a client gets for an error that nobody has thought of. The node's log has all of it."""
+    """Log an unexpected exception, and return the error for the client."""
     log.error("a script could not be run", exc_info=error)
     return KVError(f"this node can't run the script ({error!r:.200}). Nothing of it was done")
 

@@ -1,6 +1,7 @@
-"""One turn: the jobs that the process for scripts does at a time, in the words of ``kvstore/scripts/worker_protocol.py``.
+"""``ScriptBatch``: the requests that the worker runs at a time, with their encoding and results.
 
-``kvstore/scripts/scheduler.py`` says when they have their turn, and what becomes of what they wrote.
+The message format is in ``kvstore/scripts/worker_protocol.py``. ``kvstore/scripts/scheduler.py``
+decides when a batch runs, and commits its writes.
 """
 
 from __future__ import annotations
@@ -24,44 +25,44 @@ from kvstore.state.entry_payload import Envelope, Write, enclosed, in_words
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import Basis
 
-# The requests that name a script, or bring it along.
+# The commands that name or include a script.
 _WITH_CODE: Final = frozenset(("EVAL", "EVALSHA", "EVAL_RO", "EVALSHA_RO", "SCRIPT"))
 
 
 class End:
-    """The end of a turn, for the one that overlaps with it."""
+    """The commit status of a batch, for the next batch that overlaps with it."""
 
     def __init__(self) -> None:
-        self.left = 0, b""  # the revision and the last id to which the process has come
-        # Set when the entry is applied, or is known to do nothing.
+        self.left = 0, b""  # the revision and last id that the worker reached
+        # Set when the entry is applied, or is known to be a no-op.
         self.has_come = threading.Event()
-        self.is_as_left = False  # the entry has brought the store to this revision
+        self.is_as_left = False  # the entry brought the store to the worker's revision
 
 
 class Turn:
-    """Jobs that are under way together, and what they came to."""
+    """Script requests that run together, and their results."""
 
     def __init__(
         self, jobs: Sequence[Job], basis: Basis, term: int, before: End | None = None
     ) -> None:
         self.jobs = jobs
-        self.rest: Sequence[Job] = ()  # jobs for which there was no time
+        self.rest: Sequence[Job] = ()  # requests that there was no time for
         self.began_s = time.monotonic()
         self.basis = basis
-        self.term = term  # in which this node led when the scripts began
-        self.before = before  # of the turn with which this one overlaps; None: with none
+        self.term = term  # the term when the scripts started
+        self.before = before  # of the batch that this one overlaps with, if any
         self.end = End()
-        self.is_torn = False  # the state is not, or no longer, that on which the scripts ran
-        self.steps_s: list[Sequence[float]] = []  # how long each step took in the process, by job
+        self.is_torn = False  # the store differs from the state that the scripts ran on
+        self.steps_s: list[Sequence[float]] = []  # each step's worker time, by request
         self.replies: list[Sequence[Reply] | None] = []
-        self.writes: list[list[Write]] = []  # of each job
-        self.messages: list[list[Argv]] = []  # the same: its PUBLISH commands
+        self.writes: list[list[Write]] = []  # by request
+        self.messages: list[list[Argv]] = []  # PUBLISH commands, by request
         self.calls = Calls()  # of all scripts
 
     def read(self, results: Sequence[Argv]) -> None:
-        """Take what the process says, if it makes sense: a script may have broken out of Lua.
+        """Validate and store the worker's results: a script may have escaped the sandbox.
 
-        Raises NONSENSE.
+        Raises MALFORMED_MESSAGE_ERRORS.
         """
         rest: Iterator[Argv] = iter(results)
         _, revision, last_id, *ends = next(rest)
@@ -92,29 +93,29 @@ class Turn:
         self.calls = read_calls([*rest])
 
     def tell_slow(self, slow_log: SlowLog) -> None:
-        """Tell the slow log which steps took long, with their commands."""
-        for job, steps_s in zip(self.jobs, self.steps_s, strict=False):  # none if it was torn
+        """Add the slow steps and their commands to the slow log."""
+        for job, steps_s in zip(self.jobs, self.steps_s, strict=False):  # empty after a conflict
             for step, took_s in enumerate(steps_s):
                 if took_s >= slow_log.slower_than_s:
                     slow_log.note(took_s, job.of_step(step), job.address, job.client_name)
 
 
 def step_of(jobs: Sequence[Job], number: int) -> tuple[int, int]:
-    """The place of a job, and which of its steps has this number in the turn."""
+    """Convert a step's index in the batch to (request index, step within the request)."""
     for place, job in enumerate(jobs):
         if number < len(job.steps):
             return place, number
         number -= len(job.steps)
-    return len(jobs) - 1, len(jobs[-1].steps) - 1  # nonsense, but somebody has to be to blame
+    return len(jobs) - 1, len(jobs[-1].steps) - 1  # out of range, but some step must take the blame
 
 
 class Orders:
-    """What the process needs to know of jobs."""
+    """Encodes requests for the worker, and collects the scripts and keys that they name."""
 
     def __init__(self, jobs: Sequence[Job]) -> None:
-        self.scripts: dict[bytes, bytes | None] = {}  # by SHA-1; None: no request brings it along
-        self.called: list[bytes] = []  # that came with EVAL
-        self.keys: dict[tuple[int, bytes], None] = {}  # that are named, each once
+        self.scripts: dict[bytes, bytes | None] = {}  # by SHA-1; None: no request includes the code
+        self.called: list[bytes] = []  # the code that came with EVAL
+        self.keys: dict[tuple[int, bytes], None] = {}  # the declared keys, deduplicated
         self._jobs = jobs
         self._commands = [[self._order(*write) for write in job.run] for job in jobs]
         for job in jobs:
@@ -135,7 +136,7 @@ class Orders:
     def rows(
         self, find_user: Callable[[str], User | None], *, has_blocked_clients: bool
     ) -> Iterator[Argv]:
-        """The jobs, each for the user that its client has now. The flag is about this node."""
+        """Yield the requests' rows, with each user's current permissions. The flag is for this node."""
         users = {name: find_user(name) for name in {job.user.name for job in self._jobs}}
         for job, run in zip(self._jobs, self._commands, strict=True):
             job.user = users[job.user.name] or NOBODY
@@ -149,7 +150,7 @@ class Orders:
 
 
 def _with_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:
-    """A script's request as the process gets it, by the script's SHA-1, and the script if it was there."""
+    """Rewrite a script command to name its SHA-1. Also returns the code, if it was included."""
     if name == "SCRIPT":  # LOAD
         return [argv[0], sha_of(argv[2])], argv[2]
     if name in ("EVALSHA", "EVALSHA_RO"):
@@ -159,12 +160,12 @@ def _with_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:
 
 
 def _check(write: Write, user: User) -> Command:
-    """The command of a write, if a script of this user may have made it."""
+    """Return a write's spec. Raises BadRequestError unless this user's script could have made it."""
     envelope, argv = write
     command = check(argv)
     is_allowed = (command.is_for_store and command.name != "SESSION") or "primary" in command.flags
     if not is_allowed or envelope.once is not None:
-        raise BadRequestError(f"{command.name} is nothing that a script can write")
+        raise BadRequestError(f"{command.name} is not a write that a script can make")
     if not user.may_all and user.denial(command, argv) is not None:
-        raise BadRequestError(f"{command.name} is nothing that this user may do")
+        raise BadRequestError(f"{command.name} is not permitted for this user")
     return command

@@ -1,8 +1,8 @@
-"""The scripts that EVALSHA can name.
+"""The scripts that EVALSHA can run.
 
-Programs load their scripts once, when they start, and expect them at every node from then on. So what
-SCRIPT LOAD brings is part of the replicated state. What came with EVAL is only in the memory of the primary,
-and of the node that got it: there would be no end to those that are made for a single call.
+Applications load their scripts once at startup and expect them on every node. So SCRIPT LOAD puts a
+script in the replicated state. A script from EVAL is cached only on the primary and the receiving
+node, because single-use scripts would grow the state without bound.
 """
 
 from __future__ import annotations
@@ -15,34 +15,34 @@ from typing import Final
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import SCRIPT, SCRIPTS_FLUSHED
 
-# Of each kind. The oldest ones make room for others.
+# Limits for loaded and for EVAL scripts, separately. The oldest are evicted.
 SCRIPTS_MAX: Final = 10_000
 SCRIPTS_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 def sha_of(code: bytes) -> bytes:
-    """The name of a script."""
+    """Return a script's SHA-1 in hex."""
     return hashlib.sha1(code, usedforsecurity=False).hexdigest().encode()
 
 
 def text_of(code: bytes) -> bytes:
-    """A script as the state has it: an empty text would be none."""
+    """Encode a script as a system key's value, which must not be empty."""
     return b"\n" + code
 
 
 class ScriptCache:
-    """What the state has, and what came to this node with EVAL, as far as that was used last."""
+    """Looks up loaded scripts in the store, and keeps a local LRU cache of EVAL scripts."""
 
     def __init__(self, machine: StoreMachine) -> None:
         self._machine = machine
         self._lock = threading.Lock()  # guards the fields below
-        self._codes: OrderedDict[bytes, bytes] = OrderedDict()  # that came here, by SHA-1
+        self._codes: OrderedDict[bytes, bytes] = OrderedDict()  # the local cache, by SHA-1
         self._size_bytes = 0
-        self._last_flush: bytes | None = None  # of the cluster, that this node has followed
+        self._last_flush: bytes | None = None  # the last cluster-wide flush applied here
         self._flushes_count = 0
 
     def keep(self, code: bytes) -> bytes:
-        """Remember what came here. Returns its SHA-1."""
+        """Add a script to the local cache. Returns its SHA-1."""
         sha = sha_of(code)
         with self._lock:
             self._follow_flush()
@@ -54,7 +54,7 @@ class ScriptCache:
         return sha
 
     def kept(self, sha: bytes) -> bytes | None:
-        """The script, if it came here."""
+        """Return a script from the local cache, or None."""
         with self._lock:
             self._follow_flush()
             if sha in self._codes:
@@ -62,7 +62,7 @@ class ScriptCache:
             return self._codes.get(sha)
 
     def loaded(self, sha: bytes) -> bytes | None:
-        """The script, if all nodes have it."""
+        """Return a script that SCRIPT LOAD has replicated, or None."""
         text = self._machine.store.system_text(SCRIPT + sha)
         return None if text is None else text[len(text_of(b"")) :]
 
@@ -71,7 +71,7 @@ class ScriptCache:
         return self.kept(sha) if code is None else code
 
     def usage(self) -> tuple[int, int]:
-        """How many scripts there are, and their bytes."""
+        """Return the number of scripts and their total size."""
         loaded = self._machine.store.scripts.copy()
         with self._lock:
             own = [self._codes[sha] for sha in self._codes.keys() - loaded.keys()]
@@ -80,13 +80,13 @@ class ScriptCache:
 
     @property
     def flushes_count(self) -> int:
-        """How often all were forgotten. Then the process has to forget them too."""
+        """The number of flushes so far. The worker drops its scripts when it changes."""
         with self._lock:
             self._follow_flush()
             return self._flushes_count
 
     def clear(self) -> None:
-        """Forget what came here."""
+        """Empty the local cache."""
         with self._lock:
             self._clear()
 

@@ -1,4 +1,4 @@
-"""What clients want scripts to do."""
+"""``ScriptRequest``: one client's unit of work for the script scheduler."""
 
 from __future__ import annotations
 
@@ -13,19 +13,20 @@ from kvstore.state.entry_payload import Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
 
-# How long the writes of others wait for a turn. If it takes longer and is spoilt by them, the next
-# attempt gets twice the time that this one took.
+# How long other writes wait for a script batch. If it takes longer and they cause a conflict, the
+# rerun gets twice the time that this run took.
 PATIENCE_S: Final = 0.05
-# When a turn has taken so long, it ends after the step that it is at. So others seldom have to be impatient.
+# A batch that has run this long ends after the current step, so the gate seldom times out.
 TURN_S: Final = 0.05
 
-# What a job came to, a reply for each command that was done, and the index of its entry in the log (0: none).
+# A request's outcome is a reply per executed command, None if a watched key changed, or an error.
+# The callback also gets the log index of its entry (0: none).
 Outcome = Sequence[Reply] | None | KVError | RaftError
 OnDone = Callable[[Outcome, int], None]
 
 
 class StepFailedError(KVError):
-    """Nothing of a job was done, and one of its steps is to blame."""
+    """A script request had no effect because one of its steps failed."""
 
     def __init__(self, step: int, error: KVError) -> None:
         super().__init__(str(error))
@@ -34,10 +35,10 @@ class StepFailedError(KVError):
 
 
 class Job:
-    """The commands of one client that are done together: scripts, and what it has sent between them.
+    """One client's scripts, and the commands that it sent between them.
 
-    They are *steps*. Each one is a command, or a transaction, and is done whole. If a turn ends between two steps,
-    the client asks for the rest.
+    It consists of atomic *steps*, each a command or a transaction. If a batch ends between two
+    steps, the client's thread resubmits the rest.
     """
 
     def __init__(
@@ -56,20 +57,20 @@ class Job:
         touches: bool = True,
         has_blocked_clients: bool = False,
     ) -> None:
-        """``steps`` says how many commands each step has; mostly there is only one.
+        """``steps`` is the number of commands in each step. Usually there is one step.
 
-        ``name`` is that of a job from another node: see ``kvstore/scripts/forwarded.py``. ``wants_words``: there
-        somebody wants to see what its scripts call. Unless it ``touches``, keys that they use count as unused.
-        ``has_blocked_clients`` says that clients are blocked at that other node.
+        ``name`` identifies a forwarded request (``kvstore/scripts/forwarded.py``). For those,
+        ``wants_argv`` and ``has_blocked_clients`` say that the client's node has a MONITOR client
+        or blocked clients. ``touches`` is False after CLIENT NO-TOUCH.
         """
         self.run = run
         self.steps = steps or (len(run),)
-        # A client that was checked may have lost its user since. Then it may do nothing.
+        # The client's user may have been deleted since admission. It then has no permissions.
         self.user = user or NOBODY
         self.protocol = protocol
         self.watched = watched
         self.on_done = on_done
-        self.address = address  # of its client
+        self.address = address  # the client's
         self.client_name = client_name
         self.name = name
         self.wants_words = wants_words
@@ -77,13 +78,12 @@ class Job:
         self.has_blocked_clients = has_blocked_clients
         self.began_s = time.monotonic()
         self.patience_s = PATIENCE_S
-        self.is_slow = False  # it has taken more than SHORT_S
+        self.is_slow = False  # it has exceeded SHORT_SCRIPT_S
 
     def of_step(self, step: int) -> Sequence[Argv]:
-        """The commands of one step."""
         begin = sum(self.steps[:step])
         return [argv for _, argv in self.run[begin : begin + self.steps[step]]]
 
     def fail(self, step: int, error: KVError) -> None:
-        """Tell that nothing was done because of this step."""
+        """Fail the request because of this step. Nothing took effect."""
         self.on_done(error if len(self.steps) == 1 else StepFailedError(step, error), 0)

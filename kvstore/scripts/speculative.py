@@ -1,15 +1,20 @@
-"""Scripts of clients at a secondary, which tries them on its own state first: most of them only read.
+"""Speculative script execution on a secondary. Most scripts only read, so they run locally first.
 
-Each try begins with a read barrier (``RaftNode.read_later``), as any read there. So a script sees all that anybody can
-have seen before it came, and nobody has to be asked again when it has ended.
+Each run starts with a read barrier (``RaftNode.read_later``), like any read on a secondary. The
+script therefore sees everything that any client could have seen before it arrived, and needs no
+validation afterwards.
 
-Rule 1: only a job that has done nothing but read, on one and the same state, is answered from here. Of all others nothing
-is kept, and the primary does them from the start (``kvstore/scripts/forwarded.py``): those that write or publish, take
-long, or name a script that only the primary has.
-Rule 2: what has to be done there goes there at once for a while. Not for good: a script may write only now and then.
-Rule 3: a secondary has no gate. If entries keep changing the state under a script that asks for more rows, it goes to
-the primary too, where the writes of others wait for it. That says nothing about the script, so nobody remembers it.
-Rule 4: nobody waits until this node has started a process for scripts, or if it can't. The primary has one.
+Rule 1: a request is answered locally only if it did nothing but read, on one consistent state. Any
+other run is discarded and the primary executes the request from scratch
+(``kvstore/scripts/forwarded.py``): scripts that write, publish, take long, or exist only on the
+primary.
+Rule 2: a script that needed the primary is forwarded directly for a while. Not permanently: it may
+write only occasionally.
+Rule 3: a secondary has no write gate. If log entries keep changing the state while a script fetches
+rows, the request also goes to the primary, where other writes wait for it. That says nothing about
+the script, so it is not remembered.
+Rule 4: requests never wait for the local script worker to start. Until it runs, or if it can't,
+they go to the primary.
 """
 
 from __future__ import annotations
@@ -32,45 +37,45 @@ from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import Pending
 
-AWAY_S: Final = 10.0  # how long scripts go to the primary at once
-AWAY_MAX: Final = 10_000  # so many of them are remembered
-TRIES_MAX: Final = 3  # while entries change the state
-JOBS_MAX: Final = 200  # in a turn
+AWAY_S: Final = 10.0  # how long a script skips speculation after it needed the primary
+AWAY_MAX: Final = 10_000  # scripts remembered for that
+TRIES_MAX: Final = 3  # runs that may conflict with applied entries before the request is forwarded
+JOBS_MAX: Final = 200  # per script batch
 
-# What a job calls: scripts by their SHA-1, and functions by their names.
+# The scripts (by SHA-1) and functions (by name) that a request calls.
 _Names = frozenset[bytes]
 
 
 class Attempt:
-    """Jobs that are tried together. With none, a process is only started."""
+    """Script requests that run together on a secondary. An empty run only starts the worker."""
 
     def __init__(
         self, jobs: Sequence[Job], since: Pending, on_end: Callable[[Attempt], None]
     ) -> None:
         self.jobs = jobs
-        self.since = since  # the barrier
-        self.on_end = on_end  # called on the thread that runs scripts
+        self.since = since  # the read barrier that precedes the run
+        self.on_end = on_end  # ``SpeculativeRunner._on_run_end``, called on script-turns
         self.tries_count = 0
-        # How a try has ended: with a turn, with a job that has taken too long, or with a reason that will not go away
-        # soon. With none of these, another node may lead.
+        # The outcome of the last try: a finished batch, a request that timed out, or a lasting
+        # failure. If none is set, leadership may have changed.
         self.turn: Turn | None = None
         self.slow: Job | None = None
         self.has_failed = False
 
     def of_rest(self, jobs: Sequence[Job]) -> Attempt:
-        """The next attempt, for jobs that have not run in this one."""
+        """Return a follow-up run for the requests that this one did not reach."""
         attempt = Attempt(jobs, self.since, self.on_end)
         attempt.tries_count = 1  # so it comes before those with a later barrier
         return attempt
 
     def join(self, earlier: Attempt) -> None:
-        """Take the jobs of an earlier one too, for which this barrier is as good."""
+        """Add the requests of an earlier run, which this later barrier also covers."""
         self.jobs = [*earlier.jobs, *self.jobs]
         self.tries_count = max(self.tries_count, earlier.tries_count)
 
 
 class Attempts:
-    """Tries the jobs of this node's clients here, while it follows."""
+    """Runs local clients' scripts on a secondary, and forwards those that need the primary."""
 
     def __init__(
         self,
@@ -83,7 +88,9 @@ class Attempts:
         has_told: Callable[[bytes], bool],
         observer: Observer,
     ) -> None:
-        """``forward`` has the primary do jobs. ``has_told`` says whether it has got a script from this node."""
+        """``forward`` sends requests to the primary. ``has_sent_script`` checks whether a SHA-1 was
+        sent there.
+        """
         self._node = node
         self._cache = cache
         self._slow_log = slow_log
@@ -93,17 +100,17 @@ class Attempts:
         self._observer = observer
         self._lock = threading.Lock()  # guards the fields below
         self._waiting: list[Job] = []
-        # A barrier is under way. The next one is for all that come meanwhile.
+        # A read barrier is in flight. Requests that arrive meanwhile share the next one.
         self._is_asking = False
-        self._is_ready = False  # a process for scripts runs here
-        self._is_starting = False  # it will soon
-        self._none_until_s = 0.0  # nothing is tried before
-        self._away: dict[_Names, float] = {}  # until when these go to the primary at once
+        self._is_ready = False  # the local script worker is running
+        self._is_starting = False  # the worker is starting
+        self._none_until_s = 0.0  # no speculation before this time
+        self._away: dict[_Names, float] = {}  # scripts that skip speculation, and until when
 
     # ---- Any thread ----
 
     def begin(self, jobs: Sequence[Job]) -> None:
-        """Have these done, here or at the primary."""
+        """Execute the requests, locally if they may be read-only, otherwise on the primary."""
         tried: list[Job] = []
         others: list[Job] = []
         for job in jobs:
@@ -115,7 +122,7 @@ class Attempts:
         self._ask()
 
     def _may_only_read(self, job: Job) -> bool:
-        """Whether nothing says yet that the primary has to do this job."""
+        """Whether the request is worth running locally: nothing shows yet that it needs the primary."""
         names = self._names(job)
         if names is None:
             return False
@@ -127,7 +134,7 @@ class Attempts:
             return all(self._away.get(each, 0.0) <= now_s for each in (names, *alone))
 
     def _names(self, job: Job) -> _Names | None:
-        """What it calls; None: it needs the primary, whatever its scripts do."""
+        """Return the scripts that the request calls, or None if it needs the primary in any case."""
         if job.watched:
             return None
         names: set[bytes] = set()
@@ -143,7 +150,8 @@ class Attempts:
                     return None
                 names.add(sha)
             elif command.name in ("EVAL", "EVAL_RO"):
-                # From then on EVALSHA knows it at every node. So the primary has to get it once.
+                # EVAL makes the script available to EVALSHA on every node, so the primary must see
+                # it once.
                 sha = sha_of(argv[1])
                 if self._cache.loaded(sha) is None and not self._has_told(sha):
                     return None
@@ -153,7 +161,7 @@ class Attempts:
         return frozenset(names)
 
     def _ask(self) -> None:
-        """Begin a read for those that wait, unless one is under way."""
+        """Start a read barrier for the waiting requests. Continues in ``_on_barrier``."""
         with self._lock:
             if self._is_asking or not self._waiting:
                 return
@@ -171,12 +179,12 @@ class Attempts:
         self._ask()
 
     def _try(self, jobs: Sequence[Job], since: Pending) -> None:
-        """This node's state has all that these have to see, or there is no primary."""
+        """Run the requests now that the local state is current, or fail them if there is no primary."""
         with self._lock:
             is_ready = self._is_ready
             starts = since.error is None and not (is_ready or self._is_starting)
             self._is_starting |= starts
-        if since.error is not None:  # it has waited for one
+        if since.error is not None:  # the barrier has already waited for a primary
             for job in jobs:
                 job.on_done(since.error, 0)
         elif is_ready:
@@ -190,7 +198,7 @@ class Attempts:
     # ---- Thread script-turns ----
 
     def _end(self, attempt: Attempt) -> None:
-        """See what becomes of jobs that were tried."""
+        """Answer, retry or forward the requests of a finished speculative run."""
         turn, jobs = attempt.turn, attempt.jobs
         with self._lock:
             self._is_ready, self._is_starting = turn is not None, False
@@ -210,7 +218,8 @@ class Attempts:
                 self._forward(jobs)
         elif away := [job for number, job in enumerate(jobs) if self._needs_primary(turn, number)]:
             self._forward(away)
-            # The others run once more. Nobody knows which calls were theirs, and each has to count once.
+            # Rerun the others: the batch's call statistics are not per request, and each call must
+            # count once.
             attempt.jobs = [job for job in jobs if job not in away]
             if attempt.jobs:
                 self._run(attempt)
@@ -218,9 +227,9 @@ class Attempts:
             self._answer(turn, attempt.since.last)
 
     def _needs_primary(self, turn: Turn, number: int) -> bool:
-        """Whether a job has done more than to read, or lacks a script."""
+        """Whether the request wrote, published, or called a script that this node lacks."""
         writes, messages = turn.writes[number], turn.messages[number]
-        # A read is among the writes if it has met an expired key, which only the log can delete.
+        # A read is among the writes if it found an expired key, which only the log can delete.
         if messages or any("read" not in registry.lookup(argv).flags for _, argv in writes):
             self._remember(turn.jobs[number])
         replies = turn.replies[number] or ()
@@ -231,7 +240,9 @@ class Attempts:
         return bool(writes or messages) or lacks_script
 
     def _remember(self, job: Job) -> None:
-        """Let the primary do this, but not what only reads beside others in the same job."""
+        """Forward this combination of scripts directly for a while. Its read-only members alone
+        stay local.
+        """
         if names := self._names(job):
             with self._lock:
                 if len(self._away) >= AWAY_MAX:

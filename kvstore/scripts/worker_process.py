@@ -1,8 +1,8 @@
-"""The process that runs scripts. The server starts, feeds and ends it.
+"""The script worker: a subprocess that runs Lua, and the server's handle to it.
 
-A script may loop for ever within a C function, or fill the memory. No hook of Lua can help against
-that, but the end of a process can. So this one holds nothing that matters, and the server believes
-nothing that it says without a check.
+A script may loop forever inside a C function, or exhaust memory. No Lua hook can stop that, but
+killing a process can. So the worker holds no authoritative state, and the server validates
+everything it sends.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ from kvstore.protocol.replies import Argv
 from kvstore.scripts.worker_protocol import Pipe, PipeError
 from kvstore.version import VERSION
 
-# As Redis' busy-reply-threshold, after which it would take SCRIPT KILL. Nothing of a script is done
-# before it ends, so here it can simply end. Operators can give scripts more time by that setting.
-SCRIPT_S_MAX: Final = 5.0  # of work
-# On a machine that is busy with other things, a script may take so many times as long.
+# The default of busy-reply-threshold, after which Redis would accept SCRIPT KILL. A script has no
+# effect until it finishes, so here it can simply be killed. Operators can raise the setting.
+SCRIPT_S_MAX: Final = 5.0  # of CPU time
+# On a loaded machine, a script's wall time may be this multiple of its CPU limit.
 _DELAY_MAX: Final = 12
-START_S_MAX: Final = 60.0  # until the process has read a message and runs the first script
-_NONE: Final = 0  # no step has begun
-_PROGRESS_BYTES: Final = 64 * 1024  # a pipe holds no more
+START_S_MAX: Final = 60.0  # for the worker to read a message and start the first script
+_NONE: Final = 0  # no step has started
+_PROGRESS_BYTES: Final = 64 * 1024  # the capacity of a pipe
 _STEP: Final = struct.Struct(">I")
-_LOOK_S: Final = 0.1  # how often the server looks at a script that takes long
-# The limit of each message: what a turn reads, and what it writes.
+_LOOK_S: Final = 0.1  # how often the server checks on a long-running script
+# The limit per message, and so on what a script batch reads or writes.
 MESSAGE_BYTES_MAX: Final = 512 * 1024 * 1024
 # Python, Lua's 128 MiB, and copies of what a script reads and writes.
 _ADDRESS_SPACE_BYTES: Final = 4 * 1024 * 1024 * 1024
 _ROOT: Final = Path(__file__).resolve().parents[2]
 
 
-# The errors that Python and this store raise for messages that no honest process sends.
+# The errors that decoding a malformed worker message can raise.
 NONSENSE: Final = (KVError, LookupError, StopIteration, ValueError)
 
 
 class JobFailedError(KVError):
-    """The process has ended while it did this step. Nothing of its turn was done."""
+    """The worker died during step ``number``. Nothing of its batch took effect."""
 
     def __init__(self, message: str, number: int) -> None:
         super().__init__(message)
@@ -58,31 +58,34 @@ class JobFailedError(KVError):
 
 
 class TornError(Exception):
-    """The state has changed while scripts ran on it."""
+    """The store changed while scripts were reading it."""
 
 
 class ScriptProcess:
-    """The process as the server sees it. Used by one thread, but for ``kill``."""
+    """The server's handle to the worker process. Used by one thread, except for ``kill``."""
 
     def __init__(self, redis_version: str) -> None:
-        """Start it. Raises BadRequestError if the package ``lupa`` can't do, or OSError."""
+        """Start the worker. Raises BadRequestError if ``lupa`` is missing or unusable, or OSError."""
         _check_lupa()
         ours, theirs = socket.socketpair()
         self._pipe = Pipe(ours, MESSAGE_BYTES_MAX)
-        # The process writes the number of each step that it begins, from 1 on. The last one counts. If
-        # the process ends, that step is to blame.
+        # The worker writes the number of each step that it starts to this pipe, counting from 1. If
+        # it dies, the last step reported is to blame.
         begun, begins = os.pipe()
         os.set_blocking(begun, False)
         self._begun = open(begun, "rb", buffering=0)  # noqa: SIM115 - ``close`` does
         self._last_begun = _NONE
-        self._why = ""  # we have killed it
+        self._why = ""  # set once the server has killed the worker
         fds = (theirs.fileno(), begins)
         words = (*map(str, fds), redis_version, VERSION)
         try:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "kvstore.scripts.worker_process", *words],
                 cwd=_ROOT,
-                env={**os.environ, "PYTHONSAFEPATH": ""},  # else it would not look there
+                env={
+                    **os.environ,
+                    "PYTHONSAFEPATH": "",
+                },  # or Python would not search the working directory
                 pass_fds=fds,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -106,17 +109,18 @@ class ScriptProcess:
         on_wait: Callable[[float], None],
         script_s_max: float,
     ) -> None:
-        """Run the jobs of a turn, each step with ``script_s_max`` of work at most.
+        """Run a script batch, allowing each step ``script_s_max`` of CPU time.
 
-        Raises JobFailedError; then the process is gone.
+        Raises WorkerDiedError, after which the worker is gone.
 
-        ``meanwhile`` is called once while they run. ``answer`` is called with the questions of the process, and
-        ``read`` with what the jobs came to. Both may raise NONSENSE. ``on_wait`` is called again and again while a
-        turn takes long, with the seconds that the present script has taken.
+        ``while_running`` is called once after the batch is sent. ``on_fetch`` answers the worker's
+        queries, and ``on_results`` receives the results. Both may raise MALFORMED_MESSAGE_ERRORS.
+        ``on_wait`` is called periodically during a long batch, with the seconds that the current
+        script has taken.
         """
         step, since_s, worked_s = _NONE, time.monotonic(), 0.0
         look_s = since_s + _LOOK_S
-        self._look()  # the last turn's
+        self._look()  # drain the previous batch's progress
         self._last_begun = _NONE
         try:
             self._pipe.send(now_ms, turn, START_S_MAX)
@@ -132,15 +136,13 @@ class ScriptProcess:
                     read(message)
                     return
                 now_s = time.monotonic()
-                if now_s >= look_s:  # also if it asks and asks
+                if now_s >= look_s:  # even if the worker keeps sending queries
                     look_s = now_s + _LOOK_S
                     if step != self._look():
                         step, since_s, worked_s = self._last_begun, now_s, self._worked_s()
                     took_s = now_s - since_s
                     if step == _NONE and took_s > START_S_MAX:
-                        self.kill(
-                            f"the process for scripts took more than {START_S_MAX:g} s to start"
-                        )
+                        self.kill(f"the script worker took more than {START_S_MAX:g} s to start")
                     elif step != _NONE and (
                         self._worked_s() - worked_s > script_s_max
                         or took_s > _DELAY_MAX * script_s_max
@@ -154,45 +156,45 @@ class ScriptProcess:
             raise self._failure(error) from None
 
     def _worked_s(self) -> float:
-        """How much processor time the process has had; any steady time where only Linux could tell."""
+        """Return the worker's CPU time on Linux, and monotonic time elsewhere."""
         if sys.platform != "linux":
             return time.monotonic()
-        with suppress(OSError):  # it is dead, as the pipe will tell
+        with suppress(OSError):  # the worker is dead, which the pipe will report
             return time.clock_gettime(~self._process.pid << 3 | 2)  # see clock_getcpuclockid(3)
         return 0.0
 
     def _failure(self, error: Exception) -> JobFailedError:
-        """End the process after this error, and say which step is to blame."""
+        """Stop the worker, and return an error that names the step to blame."""
         self._look()
         self.close()
         why = self._why or "the script took too much memory, or crashed Lua"
         if not self._why and isinstance(error, PipeError) and self._last_begun == _NONE:
-            why = "the process for scripts ended before it ran any: see this node's stderr"
+            why = "the script worker exited before it ran a script: see this node's stderr"
         return JobFailedError(f"{why}. Nothing of it was done", self.step)
 
     def _look(self) -> int:
-        """See which step the process has begun last."""
+        """Return the last step that the worker has reported."""
         if begun := self._begun.read(_PROGRESS_BYTES):
             (self._last_begun,) = _STEP.unpack(begun[-_STEP.size :])
         return self._last_begun
 
     @property
     def step(self) -> int:
-        """The number of the step that ran when the server looked last, or is about to."""
+        """The index of the step that was running, or about to, at the last poll."""
         return max(self._last_begun - 1, 0)
 
     @property
     def is_killed(self) -> bool:
-        """Whether it has been told to end, so that it can run no other turn."""
+        """Whether the worker was killed, and so can't run another batch."""
         return bool(self._why)
 
     def kill(self, why: str) -> None:
-        """End the process; the script that runs gets this for an error. From any thread."""
+        """Kill the worker. The running script fails with ``reason``. Any thread."""
         self._why = why
         self._process.kill()
 
     def close(self) -> None:
-        """End the process, and wait for that."""
+        """Kill the worker and reap it."""
         self._process.kill()
         self._process.wait()
         self._pipe.close()
@@ -200,7 +202,7 @@ class ScriptProcess:
 
 
 def _check_lupa() -> None:
-    """Raises BadRequestError. Imports nothing: the server itself needs no Lua."""
+    """Raise BadRequestError unless ``lupa`` has Lua 5.1. Imports nothing: the server needs no Lua."""
     package = find_spec("lupa")
     if package is None:
         raise BadRequestError(
@@ -213,16 +215,16 @@ def _check_lupa() -> None:
         )
 
 
-# ---- Inside the process --------------------------------------------------------------------------
+# ---- Inside the worker ----
 
 
 def main() -> None:
-    """Run turns until the server closes its end."""
+    """Run script batches until the server closes the connection."""
     from kvstore.scripts.runner import ScriptRunner
 
-    # An upgrade replaces the files of a program that still runs. 0.5.0 does not say its version.
+    # An upgrade replaces the files under a running server. 0.5.0 does not pass its version.
     if sys.argv[4:] != [VERSION]:
-        sys.exit(f"no scripts run until this node is restarted: {VERSION} has replaced its program")
+        sys.exit(f"no scripts run until this node is restarted: {VERSION} has replaced its files")
     sock_fd, begins_fd = int(sys.argv[1]), int(sys.argv[2])
     pipe = Pipe(socket.socket(fileno=sock_fd), MESSAGE_BYTES_MAX)
 
@@ -236,7 +238,7 @@ def main() -> None:
     def begin(step: int) -> None:
         os.write(begins_fd, _STEP.pack(step + 1))
 
-    # The server ends a script that takes too long. If the server is dead, this does.
+    # The server kills a script that takes too long. If the server dies, this thread does.
     threading.Thread(target=_end_with, args=(sock_fd,), name="script-end", daemon=True).start()
     runner = ScriptRunner(ask, begin, sys.argv[3])
     _limit()
@@ -253,28 +255,28 @@ def main() -> None:
 
 
 def _end_with(sock_fd: int) -> None:
-    """End this process when the other end of the connection is closed, whatever a script does."""
+    """Exit when the server closes the connection, even in the middle of a script."""
     watch = select.poll()
     watch.register(sock_fd, select.POLLHUP)
-    while not watch.poll():  # macOS may wake it for a message too
+    while not watch.poll():  # macOS may also wake the poll for a message
         time.sleep(_LOOK_S)
     os._exit(0)
 
 
 def _limit() -> None:
-    """Give up what scripts do not need, should one break out of Lua: files, sockets, processes."""
+    """Give up files, sockets and processes, in case a script escapes the Lua sandbox."""
     limits = {
         resource.RLIMIT_AS: _ADDRESS_SPACE_BYTES,
         resource.RLIMIT_CORE: 0,
         resource.RLIMIT_FSIZE: 0,
-        resource.RLIMIT_NOFILE: 1,  # stdin. With none, a poll fails when it goes on after a SIGSTOP.
+        resource.RLIMIT_NOFILE: 1,  # stdin. With 0, a poll fails when it resumes after SIGSTOP.
         resource.RLIMIT_NPROC: 0,
     }
-    # Linux: if memory runs out, the kernel ends this process and not the server.
+    # On Linux, make the OOM killer choose the worker rather than the server.
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")
     for name, most in limits.items():
-        # macOS has no limit of addresses. Elsewhere a lower one may stand already.
+        # macOS has no address space limit. Elsewhere a lower limit may already be set.
         with suppress(ValueError, OSError):
             resource.setrlimit(name, (most, most))
 

@@ -1,51 +1,51 @@
-"""What server and script process say to each other.
+"""The protocol between the server and the script worker.
 
-They take turns: the server sends a message and awaits the answer. Each message is a list of
-commands, in the format of the log (``kvstore/state/entry_payload.py``), which checks all lengths and runs no
-code. The server sends
+The two sides alternate: one sends a message and waits for the reply. A message is a list of
+commands in the log's format (``kvstore/state/entry_payload.py``), whose decoder checks all lengths
+and runs no code. The server starts a script batch with
 
-    TURN revision clock-offset level shortage forget-scripts rows-before scripts rows time digit keys words
-                                                              the state that the scripts see, whether
-                                                              all earlier scripts go, and which rows:
-                                                              ALL, those that scripts CHANGED, or NONE;
-                                                              for TIME: see kvstore/data/engine/unique_times.py;
-                                                              what to say of the calls of scripts
-      sha code                                                each script that the process lacks
-      row                                                     each row that has changed, or is named
-      protocol steps rights touches blocked [database key version]*
-        command*                                              each job: how many commands each step has, what
-                                                              its user may do, whether keys are in use by it,
-                                                              whether clients of its node are blocked,
-                                                              and the keys that it has watched
+    TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit keys args
+                                            the state that the scripts see, whether to
+                                            drop all cached scripts, and which cached rows
+                                            to drop: ALL, those that scripts CHANGED, or
+                                            NONE; for TIME see
+                                            kvstore/data/engine/unique_times.py; and what
+                                            to report about the scripts' calls
+      sha code                              each script that the worker lacks
+      row                                   each row that has changed or is a declared key
+      protocol steps permissions touches blocked [database key version]*
+        command*                            each request: the number of commands per step,
+                                            its user's permissions, whether it counts as
+                                            key access, whether its node has blocked
+                                            clients, and its watched keys
 
-and the process answers either with a question, or with what the jobs came to:
+The worker responds with a query or with the results:
 
-    ROWS database count key*                                  answered by MISSING key*, and by the rows of the
-                                                              others; beyond so many only while they are short
-    DIRECTORY pointer                                         the same
-    BLOCKS key*                                               the same
-    NAMES database                                            answered by NAMES [key deadline]*
-    USES IDLETIME|FREQ database key number*                   answered by USES number [error]
-    TIME                                                      answered by TIME microseconds
-    DONE revision last-id [writes times]*                     what the state has come to, and for each
-      reply*  write*                                          job: how many writes follow its replies,
-                                                              which are in RESP, and the microseconds of
-                                                              each step that was done; "" for null.
-                                                              The last jobs may be missing
-      call*                                                   see kvstore/scripts/call_observer.py
-    TORN                                                      no job has ended: see below
+    ROWS database count key*                answered by MISSING key* and the other keys'
+                                            rows; after the first count, only short ones
+    DIRECTORY pointer                       answered by rows
+    BLOCKS key*                             answered by rows
+    NAMES database                          answered by NAMES [key expiry]*
+    USES IDLETIME|FREQ database key number* answered by USES number [error]
+    TIME                                    answered by TIME microseconds
+    DONE revision last-id [writes times]*   the resulting state, and for each request: the
+      reply*  write*                        number of writes that follow its RESP replies,
+                                            and the microseconds of each finished step;
+                                            "" for null. The last requests may be missing
+      call*                                 see kvstore/scripts/call_observer.py
+    TORN                                    a conflict: no request has finished
 
-These are the rows. Without what stands in brackets there is none:
+Rows have these forms. If the bracketed fields are absent, the row does not exist:
 
-    database key [version deadline string]
-    database key version deadline value ""                    another value than a string
-    DIRECTORY pointer keys counts boundary*                   where the blocks of a collection are
+    database key [version expiry string]
+    database key version expiry value ""    a value that is not a string
+    DIRECTORY pointer keys counts boundary* the index of a collection's blocks
     BLOCK key [block]
-    LIBRARIES text                                            see kvstore/state/function_libraries.py
-    DATABASES count database*                                 how many there may be, and which have keys
+    LIBRARIES text                          see kvstore/state/function_libraries.py
+    DATABASES count database*               the number of databases, and the non-empty ones
 
-TORN is also the answer to any question about rows if the state has changed since the turn began. Then the
-turn is over.
+The server answers any row query with TORN if the store has changed since the batch began. That ends
+the batch.
 """
 
 from __future__ import annotations
@@ -65,19 +65,19 @@ _RECEIVE_BYTES: Final = 256 * 1024
 
 
 class PipeError(Exception):
-    """The other side has ended, or says what makes no sense."""
+    """The other side closed the connection or sent a malformed message."""
 
 
 class Pipe:
-    """One end of the connection."""
+    """One end of the message connection between the server and the script worker."""
 
     def __init__(self, sock: socket.socket, message_bytes_max: int) -> None:
         self._sock = sock
-        self._message_bytes_max = message_bytes_max  # that this end takes
+        self._message_bytes_max = message_bytes_max  # the largest message that this end accepts
         self._received = bytearray()
 
     def send(self, now_ms: int, message: Sequence[Argv], timeout_s: float | None = None) -> None:
-        """Raises PipeError, also if the other side has not read it in this time."""
+        """Send a message. Raises PipeError, also if it is not read within ``timeout_s``."""
         data = encode_words(now_ms, message)
         self._sock.settimeout(timeout_s)
         try:
@@ -86,7 +86,7 @@ class Pipe:
             raise PipeError(str(error)) from None
 
     def receive(self, timeout_s: float | None = None) -> tuple[int, Sequence[Argv]]:
-        """The next message and its time. Raises PipeError, or TimeoutError: then go on later."""
+        """Return the next message and its timestamp. Raises PipeError, or TimeoutError (resumable)."""
         received = self._received
         self._sock.settimeout(timeout_s)
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
@@ -105,9 +105,9 @@ class Pipe:
             except OSError as error:
                 raise PipeError(str(error)) from None
             if not data:
-                raise PipeError("the other side has ended")
+                raise PipeError("the other side closed the connection")
             received += data
-            if time.monotonic() > until_s:  # it comes bit by bit
+            if time.monotonic() > until_s:  # the message is trickling in
                 raise TimeoutError
         message = bytes(memoryview(received)[_LENGTH.size : end])
         received.clear()

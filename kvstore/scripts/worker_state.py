@@ -1,7 +1,7 @@
-"""The state as far as scripts have needed it, in the process that runs them.
+"""The script worker's partial copy of the store.
 
-Commands work on it as they do on the store. What they need and is not here is asked for. How the copy
-stays true: see ``kvstore/scripts/row_sync.py``, the server's side.
+Commands run on the copy as they do on the store, and missing rows are fetched from the server.
+``kvstore/scripts/row_sync.py`` is the server's side, which keeps the copy consistent.
 """
 
 from __future__ import annotations
@@ -36,26 +36,26 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.scripts.prefetch import ReadAhead, Walk
 from kvstore.version import BLOCKS_LEVEL
 
-# Asks the server, and returns its answer.
+# Sends a query to the server and returns the answer.
 Ask = Callable[[Sequence[Argv]], Sequence[Argv]]
 
-_BLOCK_KEY_BYTES: Final = 16  # the keys of a string's pieces have another length
+_BLOCK_KEY_BYTES: Final = 16  # the block keys of a long string have a different length
 
-_TOGETHER_MAX: Final = 10  # if a command lacks more keys, it is a long question anyway
+_TOGETHER_MAX: Final = 10  # a command that misses more keys makes a large query anyway
 _POPS: Final = frozenset(("LPOP", "RPOP", "RPOPLPUSH", "LMOVE", "ZPOPMIN", "ZPOPMAX"))
-_POPPED_MAX: Final = 64  # elements of a queue that are looked at when one was taken
+_POPPED_MAX: Final = 64  # queue elements to peek at after a pop
 _BLOCKS_AHEAD_MAX: Final = 64
-_NEAR: Final = 10  # it looks among so many blocks for one that is not here
+_NEAR: Final = 10  # blocks to scan for each missing block to prefetch
 
 
 class CopiedState:
-    """The databases, and the blocks of their values."""
+    """The worker's cached databases, and the blocks of their values."""
 
     def __init__(self, moment: Moment, ask: Ask, level: int) -> None:
-        """``level`` is what the members have agreed on."""
+        """``level`` is the cluster level."""
         self.databases = _CopiedDatabases(self._new_database)
         self.read_ahead = ReadAhead()
-        self.libraries = b""  # of functions: see ``kvstore/state/function_libraries.py``
+        self.libraries = b""  # function libraries: see ``kvstore/state/function_libraries.py``
         self._moment = moment
         self._ask = ask
         self._level = level
@@ -71,23 +71,23 @@ class CopiedState:
 
     @property
     def last_id(self) -> bytes:
-        """The last number that a value or block got: see ``Blocks``."""
+        """The last id given to a value or block: see ``Blocks``."""
         return self._blocks.last_id
 
     def note_reply(self, number: int, name: str, argv: Argv, reply: Reply) -> None:
-        """A script has got this reply in a database. What is in it may name the keys that it needs next."""
+        """Show the prefetcher a reply that a script got. It may name the keys needed next."""
         if name in _POPS and reply is not None:
             self.read_ahead.note_popped(reply, self.databases[number].next_popped(name, argv))
-        elif type(reply) is not bytes:  # as most are
+        elif type(reply) is not bytes:  # most replies are bytes
             self.read_ahead.note(reply)
 
     def forget_changes(self, rows: Sequence[Argv]) -> None:
-        """Forget what scripts have changed. These rows are about to come."""
+        """Discard the scripts' changes. ``rows`` are about to be loaded."""
         self.databases.forget_changes()
         self._blocks.forget_changes({row[1] for row in rows if row[0] == b"BLOCK"})
 
     def take(self, rows: Sequence[Argv]) -> None:
-        """Take rows from the server."""
+        """Load rows received from the server."""
         for table, *row in rows:
             if table.isdigit():
                 self.databases[int(table)].learn(*row)
@@ -101,42 +101,43 @@ class CopiedState:
 
 
 class _CopiedDatabases(Databases["CopiedKeyspace"]):
-    """Those that the server has, and those that scripts have named."""
+    """The server's databases, plus any that scripts have selected."""
 
-    numbers: Sequence[int] = ()  # of those that the server has
+    numbers: Sequence[int] = ()  # the databases that the server has
 
     def __iter__(self) -> Iterator[CopiedKeyspace]:
         return (self[number] for number in sorted({*self.numbers, *self._made}))
 
     def forget_changes(self) -> None:
-        """Forget what scripts have changed."""
+        """Discard the scripts' changes."""
         kept = {number: keys for number, keys in self._made.items() if keys.forget_changes()}
         self._made = kept
 
 
 class CopiedBlocks(Blocks):
-    """The blocks that scripts have asked for."""
+    """The worker's cache of value blocks, filled on demand."""
 
     def __init__(self, ask: Ask) -> None:
         super().__init__(BLOCK_ROWS)
         self._ask = ask
-        # The places of the blocks that were asked for last. A command that goes on from there gets
-        # more at once. Never empty.
+        # The indexes of the blocks fetched last. A command that continues from there gets a larger
+        # fetch. Never empty.
         self._asked = range(-1, 0)
-        # How often single blocks of each collection were asked for, by its id.
+        # The number of single-block fetches, by collection id.
         self._questions: Counter[int] = Counter()
-        self._made: set[int] = set()  # the ids of collections that scripts have made
-        # Blocks whose changes were forgotten. The directories of their collections have to know them.
+        self._made: set[int] = set()  # collections that scripts have created
+        # Blocks whose changes were discarded. They are refetched to repair their collections'
+        # directories.
         self._again: list[bytes] = []
 
     @property
     def last_id(self) -> bytes:
         return super().get(b"") or b"0"
 
-    # ---- Between turns ----
+    # ---- Between batches ----
 
     def forget_changes(self, news: set[bytes]) -> None:
-        """Forget what scripts have changed, except for these blocks, which come anew."""
+        """Discard the scripts' changes, except in the blocks that the server is about to resend."""
         flush = self.begin_flush()
         self.changes.end_flush(flush, saved=True)
         made, self._made = self._made, set()
@@ -148,12 +149,14 @@ class CopiedBlocks(Blocks):
                     if not rows.blocks:  # the store may have given the id to another value
                         del self._rows[number]
             elif number in made:
-                self._rows.pop(number, None)  # the store may have given the id to another one
+                self._rows.pop(
+                    number, None
+                )  # the store may have given the id to another collection
             elif number in self._rows:
                 self._again.append(key)
 
     def learn_again(self) -> None:
-        """Ask for the blocks that scripts have changed in vain: their entry did not get into the log."""
+        """Refetch the blocks that scripts changed in an entry that never reached the log."""
         keys, self._again = self._again, []
         if not keys:
             return
@@ -167,7 +170,7 @@ class CopiedBlocks(Blocks):
             self.take(*row)
 
     def take(self, kind: bytes, *words: bytes) -> None:
-        """Take a row from the server: a block, or where those of a collection are."""
+        """Load a BLOCK or DIRECTORY row received from the server."""
         if kind == b"BLOCK":
             self._learn(*words)
         else:
@@ -178,7 +181,7 @@ class CopiedBlocks(Blocks):
         rows = self._rows.get(number)
         if rows is None:
             if len(key) == _BLOCK_KEY_BYTES:
-                return  # nothing leads to the block
+                return  # no cached directory refers to the block
             rows = self._rows[number] = Rows(number)
         if block is not None and block == rows.blocks.get(key):
             return
@@ -197,7 +200,7 @@ class CopiedBlocks(Blocks):
         sizes = struct.unpack(f">{len(each)}I", counts)
         self._rows[number] = Directory(number, [*zip(firsts, each, sizes, strict=True)])
 
-    # ---- What commands see and change ----
+    # ---- The interface for commands ----
 
     def get(self, key: bytes) -> bytes | None:
         if super().get(key) is None:
@@ -218,11 +221,10 @@ class CopiedBlocks(Blocks):
                     self._rows.setdefault(id_of(key), Rows(id_of(key))).blocks[key] = block[0]
 
     def _ahead(self, directory: Directory, at: int) -> Iterable[bytes]:
-        """A block, and those that may be needed soon.
+        """Return the key of a block, and the keys of blocks to prefetch with it.
 
-        They are the next ones if a command is going through the collection. Else they are more each
-        time: scripts that name elements at random will need all blocks, and each question takes as
-        long as a short script.
+        A sequential scan prefetches the next blocks. Random access prefetches more with each miss:
+        such scripts end up needing every block, and a fetch costs as much as a short script.
         """
         keys, asked = directory.keys, self._asked
         ahead = 2 * len(asked)
@@ -284,14 +286,14 @@ class CopiedBlocks(Blocks):
         return super().pieces(pointer)
 
     def _keys(self, part: bytes) -> Iterable[bytes]:
-        """The keys of all blocks behind a part."""
+        """Return the keys of all blocks that a stored value part refers to."""
         if is_collection(part):
             return self.directory(part).keys
         return self.piece_keys(part) if is_pointer(part) else ()
 
 
 class AskedUses(KeyUses):
-    """What the server knows of the uses of keys. All questions come from OBJECT."""
+    """Key access data (LRU/LFU) queried from the server. Only OBJECT uses it."""
 
     def __init__(self, ask: Ask) -> None:
         super().__init__()
@@ -312,7 +314,7 @@ class AskedUses(KeyUses):
 
 
 class CopiedKeyspace(Keyspace):
-    """The keys of one database, as far as scripts have asked for them."""
+    """The worker's cache of one database's keys, filled on demand."""
 
     def __init__(
         self,
@@ -327,18 +329,18 @@ class CopiedKeyspace(Keyspace):
         self._copied_blocks = blocks
         self._ask = ask
         self._read_ahead = read_ahead
-        self._origin = number  # under which the server knows its keys: SWAPDB changes that
-        self._known: set[bytes] = set()  # keys that are here as they are, or missing as they are
-        # Whether all names are here. Those that are not known have no value yet.
+        self._origin = number  # its number on the server, which differs after SWAPDB
+        self._known: set[bytes] = set()  # keys whose value, or absence, is cached
+        # Whether all key names are cached. Keys outside ``_known`` then hold a placeholder.
         self._has_names = False
-        # Rows that came before a script needed them, each with the walk for which it came.
+        # Prefetched rows that no script has used yet, each with the pattern that predicted it.
         self._ahead: dict[bytes, tuple[Walk, Argv]] = {}
-        self._record_hash = _no_hash  # nobody asks for it here
+        self._record_hash = _no_hash  # the worker needs no state hash
 
-    # ---- Between turns ----
+    # ---- Between batches ----
 
     def forget_changes(self) -> bool:
-        """Forget what scripts have changed. False: that was too much, so make a new one."""
+        """Discard the scripts' changes. Returns False if the whole keyspace must be replaced."""
         flush = self.begin_flush()
         self.changes.end_flush(flush, saved=True)
         for key in flush.keys:
@@ -347,7 +349,7 @@ class CopiedKeyspace(Keyspace):
         return not (flush.clear or self._has_names)
 
     def learn(self, key: bytes, *row: bytes) -> None:
-        """Take the row of a key from the server. A key alone is missing."""
+        """Load a key's row from the server. An empty row means that the key does not exist."""
         self._known.add(key)
         self._ahead.pop(key, None)
         if row:
@@ -359,7 +361,7 @@ class CopiedKeyspace(Keyspace):
                 each.pop(key, None)
 
     def _add(self, key: bytes, version: int, deadline: int, value: Value) -> None:
-        """Unlike ``load``, this leaves out what no command sees: a hash, and the order of deadlines."""
+        """Like ``load``, but skips what no command sees: the state hash and the expiry order."""
         self._values[key], self._versions[key] = value, version
         if deadline:
             self._deadlines[key] = Deadline(deadline)
@@ -370,7 +372,7 @@ class CopiedKeyspace(Keyspace):
         else:
             self._expiring_hashes.pop(key, None)
 
-    # ---- What commands see and change ----
+    # ---- Fetching ----
 
     def _need(self, keys: Iterable[bytes]) -> None:
         lacking, known, ahead = [], self._known, self._ahead
@@ -390,7 +392,7 @@ class CopiedKeyspace(Keyspace):
             self._fetch(lacking)
 
     def _fetch(self, lacking: Sequence[bytes]) -> None:
-        """Ask for the rows of keys, and of those that scripts will probably need next."""
+        """Fetch the rows of these keys, and prefetch those that scripts will probably need next."""
         known, came = self._known, self._ahead
         names = self._values if self._has_names else None
         ahead: dict[bytes, Walk] = {}
@@ -415,7 +417,7 @@ class CopiedKeyspace(Keyspace):
                 self._copied_blocks.take(table, *row)
 
     def _take(self, key: bytes, row: Argv, ahead: Mapping[bytes, Walk]) -> None:
-        """Take a row that was asked for."""
+        """Load a fetched row, or set it aside if it was only prefetched."""
         if key in ahead:
             ahead[key].ahead += 1
             self._ahead[key] = ahead[key], row
@@ -423,7 +425,7 @@ class CopiedKeyspace(Keyspace):
             self.learn(key, *row)
 
     def next_popped(self, name: str, argv: Argv) -> Iterator[Reply]:
-        """What more of these commands would get, without a trace of having looked."""
+        """Yield what further pops would return, without affecting the hit and miss counters."""
         key, moment = argv[1], self.moment
         if key not in self._known or not self.is_alive(key):
             return
@@ -449,7 +451,7 @@ class CopiedKeyspace(Keyspace):
                 self._add(key, 1, int(deadline), b"")
         self._has_names = True
 
-    # ---- What commands see and change ----
+    # ---- The interface for commands ----
 
     def __len__(self) -> int:
         self._need_names()
@@ -469,9 +471,10 @@ class CopiedKeyspace(Keyspace):
         return super().order()
 
     def report_expired(self, keys: Iterable[bytes]) -> None:
-        """Commands that read many keys say here which: one question will do.
+        """Fetch all keys of a multi-key read in one query.
 
-        Expired ones are deleted at once. Not every command would ``get`` them, and so be reported.
+        Expired keys are deleted immediately, because not every command would ``get`` them and so
+        report them.
         """
         keys = list(keys)
         self._need(keys)
@@ -490,7 +493,7 @@ class CopiedKeyspace(Keyspace):
         keeps_version: bool = False,
     ) -> None:
         if key not in self._known:
-            if deadline is not None:  # if that has passed, only a key that is there changes
+            if deadline is not None:  # an expiry in the past changes only an existing key
                 self._need((key,))
             self._known.add(key)
             self._ahead.pop(key, None)

@@ -1,4 +1,4 @@
-"""Where the writes of others wait for a turn of scripts: see rule 2 in ``kvstore/scripts/scheduler.py``."""
+"""The gate that holds other writes during a script batch: rule 2 in ``kvstore/scripts/scheduler.py``."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from queue import SimpleQueue
 
 
 class Gate:
-    """Lets proposals pass, or keeps them for a moment."""
+    """Defers proposals while closed, and submits them when it opens."""
 
     def __init__(self, on_open: Callable[[], None]) -> None:
         self._on_open = on_open
-        # Read without the lock: to plain writes an open gate costs nothing. A proposal that slips
-        # through while it closes may spoil a turn, which then runs again.
+        # Read without the lock, so an open gate costs the fast path nothing. A proposal that slips
+        # through while the gate closes may cause a conflict, and the batch then reruns.
         self.is_closed = False
         self._lock = threading.Lock()
         self._kept: list[Callable[[], None]] = []
 
     def keep(self, propose: Callable[[], None]) -> bool:
-        """Whether the gate is closed; then ``propose`` is called when it opens."""
+        """If the gate is closed, queue ``propose`` to be called by ``open`` and return True."""
         with self._lock:
             if self.is_closed:
                 self._kept.append(propose)
@@ -28,11 +28,10 @@ class Gate:
 
     @property
     def has_kept(self) -> bool:
-        """Whether a proposal waits for the gate to open."""
+        """Whether any proposal is waiting for the gate to open."""
         return bool(self._kept)
 
     def wait(self) -> None:
-        """Return when the gate is open."""
         opened: SimpleQueue[None] = SimpleQueue()
         if self.keep(partial(opened.put, None)):
             opened.get()
@@ -42,7 +41,7 @@ class Gate:
             self.is_closed = True
 
     def open(self) -> None:
-        """Make the proposals that were kept. Does nothing if the gate is open."""
+        """Open the gate and submit the deferred proposals. Does nothing if it is already open."""
         if not self.is_closed:
             return
         with self._lock:

@@ -1,1 +1,1 @@
-"""How do requests come in, and answers go out?"""
+"""The request path: accepting connections, batching and executing requests, and sending replies."""

@@ -1,11 +1,13 @@
-"""The one place that notes what has become of requests. Any thread.
+"""Request accounting: statistics, MONITOR and key access (LRU/LFU). Any thread.
 
-Rule 1: each request ends here once, whatever road it came. So it is in every count, in MONITOR, and in what the cache
-knows of the use of keys, or in none.
-Rule 2: requests that ended together are noted together, and plain ones in columns cost as much as one.
-Rule 3: reads are answered first. So these notes are made while the clients think, and nobody waits for them.
+Rule 1: each request is recorded here exactly once, whichever request path it took. So it appears in
+all of the counters, MONITOR and the key access data, or in none.
+Rule 2: requests that finish together are recorded together. A fast-path pipeline costs as much as
+one command.
+Rule 3: reads are answered before they are recorded, so no client waits for the accounting.
 
-What people can see of requests as soon as they are there, however long they take. Each comes here once.
+``record_arrival`` records what must be visible as soon as a request arrives, however long it then
+takes.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from kvstore.service.service import Service
 
 
 def arrived(client: Client, requests: Sequence[Item]) -> None:
-    """This client has sent these."""
+    """Record the client's latest command, and treat its earlier pops as acknowledged."""
     client.unread.read()
     last = client.last
     if type(requests) in PLAIN:
@@ -42,22 +44,22 @@ def arrived(client: Client, requests: Sequence[Item]) -> None:
     last.leader_changes = client.service.node.driver.leader_changes
 
 
-# The types of most replies. None of them is an error.
+# The most common reply types. None of them is an error.
 _FINE: Final[frozenset[type]] = frozenset((bytes, int, list, SimpleString, type(None)))
-# The first word says what these do, as they are mostly spelled.
+# Commands that ``argv[0]`` alone identifies, in their common spellings.
 _SAID_BY_A_WORD: Final = frozenset(
     word for word, row in registry.REQUESTS.items() if not row.subcommands and row.name != "SESSION"
 )
-_ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # of a script
+_ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # the error code in a script's reply
 
 
 def ended(
     service: Service, requests: Sequence[Request], began_s: float, last_index: int = 0
 ) -> None:
-    """These were carried out together since then. ``last_index`` is that of the log, if they are in it."""
+    """Record requests that ran together from ``began_s``. ``last_index`` is their log index, if any."""
     if not requests:
         return
-    is_job = requests[0].way == "script"  # whose time is taken elsewhere: ``ScriptCalls.note_time``
+    is_job = requests[0].way == "script"  # timed by ``ScriptStats.record_latency``
     reads_count, writes_count, others = _note_plain(service, requests)
     if others:
         if any(request.members for request in others):
@@ -77,7 +79,7 @@ def ended(
 
 
 def _note_plain(service: Service, requests: Sequence[Request]) -> tuple[int, int, list[Request]]:
-    """Note those that are plain, all at once. Returns how many reads and writes they are, and the others."""
+    """Record the fast-path requests in bulk. Returns their read and write counts, and the other requests."""
     uses, others = service.machine.uses, []
     used: defaultdict[int, list[bytes]] = defaultdict(list)
     reads_count = writes_count = 0
@@ -90,7 +92,7 @@ def _note_plain(service: Service, requests: Sequence[Request]) -> tuple[int, int
         else:
             writes_count += request.size
             if not uses.counts:
-                continue  # the versions of their keys tell when they were used
+                continue  # a key's version already gives the time of its last write
         if request.client.touches:
             used[request.database] += request.run.keys  # type: ignore[attr-defined]
     for database, keys in used.items():
@@ -103,9 +105,9 @@ def _note_plain(service: Service, requests: Sequence[Request]) -> tuple[int, int
 
 
 def _note_others(service: Service, requests: Sequence[Request]) -> tuple[int, int]:
-    """The same for any requests."""
+    """Record requests that are not on the fast path. Returns their read and write counts."""
     reads_count = writes_count = 0
-    words: list[bytes] = []  # with which requests without an error begin
+    words: list[bytes] = []  # ``argv[0]`` of each successful command
     for request in requests:
         _count_results(request, words)
         if request.way == "write":
@@ -113,7 +115,7 @@ def _note_others(service: Service, requests: Sequence[Request]) -> tuple[int, in
             reads_count += request.reads_count
         elif request.way == "read":
             reads_count += len(request.results)
-    counts = Counter(words) if len(words) > 1 else dict.fromkeys(words, 1)  # half as long for one
+    counts = Counter(words) if len(words) > 1 else dict.fromkeys(words, 1)  # twice as fast for one
     for word, count in counts.items():
         service.statistics.note_done(registry.name_of(word), count)
     _note_uses(service.machine.uses, requests)
@@ -121,7 +123,7 @@ def _note_others(service: Service, requests: Sequence[Request]) -> tuple[int, in
 
 
 def _show(requests: Iterable[Request]) -> None:
-    """Let the clients that monitor this node see what was done."""
+    """Send the executed commands to MONITOR clients."""
     for request in requests:
         if request.is_plain:
             request.client.show([*request.run])
@@ -132,18 +134,20 @@ def _show(requests: Iterable[Request]) -> None:
 
 
 def _members(requests: Iterable[Request]) -> Iterator[Request]:
-    """The same, where those that were done together stand one by one."""
+    """Yield the requests, replacing each ``RequestGroup`` with its members."""
     for request in requests:
         for member in request.members or (request,):
-            if member.error is not None:  # it alone is to blame
+            if member.error is not None:  # only this member failed
                 refused(member.client, member.refused(), member.error)
             yield member
 
 
 def _count_results(request: Request, words: list[bytes]) -> None:
-    """Add the first words of those without an error, and count the others."""
+    """Append the names of simple successful commands to ``names``, and count the rest directly."""
     run, results = request.run, request.results
-    for argv, result in zip(run, results, strict=False):  # those without a result end later
+    for argv, result in zip(
+        run, results, strict=False
+    ):  # commands without a result are recorded later
         reply = result[0]
         is_fine = type(reply) in _FINE
         if type(reply) is EncodedReply:
@@ -158,12 +162,12 @@ def _count_results(request: Request, words: list[bytes]) -> None:
 
 
 def _note_uses(uses: KeyUses, requests: Sequence[Request]) -> None:
-    """Note which keys were used, for all requests at once."""
+    """Record key access for all requests at once."""
     together: defaultdict[int, list[Argv]] = defaultdict(list)
     for request in requests:
         run = request.run
         if type(run) is list and type(request) is Request and request.client.touches:
-            if request.way != "script":  # those tell theirs themselves
+            if request.way != "script":  # scripts report their own key access
                 together[request.database] += run[: len(request.results)]
             continue
         for database, done in request.used():
@@ -176,14 +180,14 @@ def _note_uses(uses: KeyUses, requests: Sequence[Request]) -> None:
 
 
 def called(client: Client, argv: Argv, reply: Reply, busy_s: float = 0.0) -> None:
-    """A request that is not for the store was carried out, and has kept this node busy for that long."""
+    """Record a command that does not touch the store and took ``busy_s`` of CPU time."""
     client.service.statistics.note_busy(_name_of(argv), busy_s)
     _count(client, argv, reply)
     client.show([argv])
 
 
 def refused(client: Client, items: Iterable[Item | Argv], error: KVError) -> None:
-    """None of these was carried out. For Redis, a command has begun when it finds a wrong argument."""
+    """Record rejected commands. As in Redis, a bad argument counts as a failed call, not a rejection."""
     word = as_told(client, error).resp_code
     for item in items:
         if isinstance(error, BadRequestError) and has_wrong_arguments(item):
@@ -204,7 +208,7 @@ def _count(client: Client, argv: Argv, reply: Reply) -> None:
 
 
 def _name_of(item: Item | Argv) -> str:
-    """The command that does something, for the counts."""
+    """Return the name under which a command is counted, ignoring any SESSION wrapper."""
     if isinstance(item, KVError):
         return registry.name_of(b"")
     return registry.full_name_of(registry.acting(item))

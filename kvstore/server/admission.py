@@ -1,7 +1,7 @@
-"""The one place that says no to a request, or: not yet. Any thread.
+"""Admission control: the only place that rejects or pauses a request. Any thread.
 
-Nothing is noted here, so a request may be asked about as often as there is a reason to: when it has come, when its
-turn has come (rights and room may have changed since), and at EXEC.
+Nothing is recorded here, so a request can be checked repeatedly: on arrival, just before execution
+(permissions and free memory may have changed), and at EXEC.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM, USERS_LEVEL
 
 _NAMING_DATABASES: Final = frozenset({"COPY", "MOVE", "SWAPDB", "SESSION"})
-# What another store does if it has all keys.
+# The flags of commands that are redirected once all keys have migrated to another store.
 _ABOUT_KEYS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
 
 
 def admit(client: Client, item: Item) -> Command | KVError:
-    """The row of a request that may be carried out now; else the reason why not."""
+    """Return the command's spec if the request may run now, or the error to reject it with."""
     found = allowed(client, item)
     if isinstance(found, KVError) or isinstance(item, KVError):
         return found
@@ -39,13 +39,13 @@ def admit(client: Client, item: Item) -> Command | KVError:
 
 
 def allowed(client: Client, item: Item) -> Command | KVError:
-    """The same where there is room for all requests, and every member knows them."""
+    """Like ``admit``, without the memory, disk, migration and cluster level checks."""
     if isinstance(item, KVError):
         return item
     try:
         command = check(item)
         if command.name in _NAMING_DATABASES:
-            # Older members must not find a wrong number in the log: it would stop them.
+            # An invalid number in the log would halt older members.
             for number in databases_of(registry.acting(item)):
                 client.service.store.databases.check(number)
     except KVError as error:
@@ -66,13 +66,13 @@ def allowed(client: Client, item: Item) -> Command | KVError:
 
 
 def no_room(client: Client, command: Command, argv: Argv) -> KVError | None:
-    """Why a checked request of a user who may send it can't be done now."""
+    """Return why a valid, authorized request can't run now: migration, cluster level, memory or disk."""
     service = client.service
     store = service.store
     if (moved_away := store.moved_away) and command.flags & _ABOUT_KEYS:
         return moved_away
     is_write = "write" in command.flags
-    # A read that is newer than some members enters the log within a transaction.
+    # A read that older members don't know can enter the log inside a transaction.
     if not (is_write or "script" in command.flags or command.level > 1):
         return None
     level = store.agreement.level
@@ -88,7 +88,7 @@ def no_room(client: Client, command: Command, argv: Argv) -> KVError | None:
 
 
 def has_wrong_arguments(item: Item | Argv) -> TypeGuard[Argv]:
-    """Whether command and number of words are right, but an argument is wrong."""
+    """Whether the command name and arity are valid, but an argument is not."""
     if isinstance(item, KVError):
         return False
     try:
@@ -102,11 +102,11 @@ def has_wrong_arguments(item: Item | Argv) -> TypeGuard[Argv]:
     return False
 
 
-# ---- CLIENT PAUSE, which says: not yet -----------------------------------------------------------
+# ---- CLIENT PAUSE ----
 
 
 def is_held_up(client: Client, item: Item, wait_s: float = 0.0) -> bool:
-    """Whether a request has to wait. If so, it has done that for up to ``wait_s``."""
+    """Whether CLIENT PAUSE holds the request. If so, wait up to ``wait_s`` before returning."""
     command = admit(client, item)
     if isinstance(command, KVError) or "unpaused" in command.flags:
         return False
@@ -139,11 +139,11 @@ def _may_write(service: Service, command: Command, argv: Argv) -> bool:
     return flags is None or b"no-writes" not in flags
 
 
-# ---- Rights that change while a request is under way ---------------------------------------------
+# ---- Permissions that change while a request is in flight ----
 
 
 def refusal_since(client: Client, asked: Iterable[tuple[Command, Argv]]) -> KVError | None:
-    """Users have changed since these were admitted: why this client may not do all of them any more."""
+    """Check admitted commands again after an ACL change. Returns the first refusal, if any."""
     client.service.access.users_changed([client])
     if client.may_all:
         return None

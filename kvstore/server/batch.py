@@ -1,9 +1,8 @@
-"""What many clients ask at once: their writes are proposed together, and their reads share one round.
+"""Batching across clients: writes share one proposal, and reads share one read barrier.
 
-The thread ``raft-loop`` does all of this, and must not wait. What takes long is left to the clients'
-own threads (``kvstore/server/connection.py``).
-
-Reads for all clients whose own threads sleep, on the thread ``raft-loop``.
+``ClientReader`` reads the sockets of all clients whose own threads are asleep, and ``Batch``
+executes what they send. Both run on the event loop (thread ``raft-loop``) and must not block. Slow
+work goes to the clients' own threads (``kvstore/server/connection.py``).
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from raft.transport.sockets import Receiver
 
 
 class ClientReader:
-    """Reads for connections, and leaves what they bring to a batch or to their own threads."""
+    """Reads client sockets on the event loop, and passes requests to the batch or the client's thread."""
 
     def __init__(self, service: Service) -> None:
         self._loop = service.node.loop
@@ -46,13 +45,13 @@ class ClientReader:
         service.node.call_each_turn(self._turn)
 
     def register(self, connection: Connection) -> None:
-        """Read for this connection until it is woken."""
+        """Read from this connection on the event loop until its thread is woken."""
         self._loop.register(connection.fd, partial(self._read, connection))
 
     # ---- Thread raft-loop ----
 
     def _turn(self) -> float | None:
-        next_s = self._blocked_clients.turn()  # first: who has waited comes before who asks now
+        next_s = self._blocked_clients.turn()  # first: blocked clients precede new requests
         self._batch.start()
         return soonest(next_s, self._deliveries.turn())
 
@@ -67,52 +66,55 @@ class ClientReader:
         connection.wake(failure)
 
 
-# The loop waits no longer than this for the store.
+# The longest that the event loop waits for the store lock.
 STORE_WAIT_S: Final = 0.05
-# Each run has come in one go, and a message to the primary must be able to hold all of a batch.
+# Each request came from one recv, and a whole batch must fit in one message to the primary.
 RUNS_MAX: Final = DATA_BYTES_MAX // RECEIVE_BYTES
 _BATCHED: Final = State.BATCHED
-_SEVERAL: Final = -1  # in the place of a revision of the users, and none of them
+_SEVERAL: Final = -1  # matches no real ACL revision
 
 
 class Batch:
-    """Requests of several clients.
+    """Collects requests from many clients and submits them together.
 
-    The loop fills it. In each turn it starts what has gathered, unless the last ones are still under
-    way: the more are done together, the less each of them costs.
+    The event loop fills it, and starts it once per iteration unless the previous requests are still
+    in flight. Larger batches cost less per request.
     """
 
     def __init__(self, service: Service) -> None:
         self._service = service
         self._is_async = service.settings.replication == "async"
-        # By whether they are blind, which decides when they are answered.
+        # Keyed by ``ack_before_apply``, which decides when they are answered.
         self._writes: dict[bool, list[Request]] = {}
-        self._bases: dict[bool, int] = {}  # ``users_index`` when the first of these were checked
-        # By whether a secondary may answer them too.
+        self._bases: dict[bool, int] = {}  # the ACL index when the first write was admitted
+        # Keyed by whether a secondary may answer them.
         self._reads: dict[bool, list[Request]] = {}
-        self._rights: dict[bool, int] = {}  # ``told_users`` when these were checked
-        # Those of which some are under way.
+        self._rights: dict[bool, int] = {}  # the ACL revision when the reads were admitted
+        # The keys of ``_writes`` and ``_reads`` that have a batch in flight.
         self._writes_under_way: set[bool] = set()
         self._reads_under_way: set[bool] = set()
         self._scripts: list[Request] = []
-        # ``users_index`` and ``told_users`` before what comes in now is checked.
+        # The ACL index and revision, sampled before the incoming request is admitted.
         self._known = 0, 0
-        self._leader_changes = 0  # that the node had seen when these were looked at last
-        # Whether plain ones need no further check. Asked once in a turn; None: not yet in this one.
+        self._leader_changes = 0  # the node's count at the last ``start``
+        # Whether the fast path is open. Computed once per iteration; None until then.
         self._plain_reads: bool | None = None
         self._plain_writes: bool | None = None
 
-    # ---- What comes in ----
+    # ---- Collecting requests ----
 
     def join(self, connection: Connection, run: Sequence[list[bytes]]) -> bool:
-        """Take ``run``, or the connection's ``items``. False: its own thread has to see to them."""
+        """Add ``commands`` or the connection's ``items``. Returns False if its own thread must run them."""
         machine = self._service.machine
-        self._known = machine.users_index, machine.told_users  # before: another thread may apply
+        self._known = (
+            machine.users_index,
+            machine.told_users,
+        )  # first: another thread may be applying
         client = connection.client
-        # The own thread of one that is ending does them in order.
+        # A closing client's last requests run in order on its own thread.
         may_join = client.queue is None and not (self._service.pause.is_on or client.is_ending)
         if client.cache is not None and client.cache.mode.no_loop:
-            may_join = False  # what it writes has to be in entries of its own
+            may_join = False  # NOLOOP needs the client's writes in entries of their own
         if may_join and self._join_plain(connection, run):
             connection.state = _BATCHED
             return True
@@ -127,7 +129,7 @@ class Batch:
         return True
 
     def _join_plain(self, connection: Connection, run: Sequence[Argv]) -> bool:
-        """Nearly all requests go this way: they are plain, and nothing is out of the ordinary."""
+        """Add simple commands of an unrestricted client without full admission. Most requests go here."""
         client = connection.client
         is_plain = type(run) in PLAIN
         way: Any = run.way if is_plain else plain_way(run)  # type: ignore[attr-defined]
@@ -149,7 +151,7 @@ class Batch:
         if not is_plain and request.size > 1:
             pipeline = self._service.blocked_clients.pipeline(client.database)
             if any(map(pipeline.is_cut_before, run)):
-                return False  # those who wait come between these
+                return False  # blocked clients must be served between these commands
         if self._plain_writes is None:
             self._plain_writes = self._service.takes_plain_writes()
         if self._plain_writes:
@@ -157,7 +159,7 @@ class Batch:
         return self._plain_writes
 
     def _join_checked(self, connection: Connection, items: Sequence[Item]) -> bool:
-        """Take all items if they are one request that keeps nobody waiting."""
+        """Admit the items, and add them if they form one request that can't stall the event loop."""
         client = connection.client
         if len(items) > RUN_REQUESTS_MAX or not (self._service.node.is_leader or client.is_served):
             return False
@@ -189,7 +191,7 @@ class Batch:
             self._writes[blind], self._bases[blind] = [request], self._known[0]
 
     def _add_read(self, connection: Connection, request: Request) -> None:
-        """Let it wait for those who are about to get something that it could see."""
+        """Queue a read, after any blocked clients that are being served from its keys."""
         (_, rights), blocked_clients = self._known, self._service.blocked_clients
         if blocked_clients.is_serving:
             read = partial(self._read, connection, request, rights)
@@ -207,13 +209,17 @@ class Batch:
             return
         self._reads[may_follow].append(request)
         if self._rights[may_follow] != rights:
-            # This one has waited, and users have changed meanwhile.
+            # The ACL changed while this read was waiting.
             self._rights[may_follow] = _SEVERAL
 
-    # ---- What goes out ----
+    # ---- Submitting requests ----
 
     def start(self) -> None:
-        """Propose the writes, and ask for the reads. Requests that are refused go back."""
+        """Submit the collected reads, writes and scripts.
+
+        Continues in ``_finish_reads``, ``_finish_writes`` and ``_finish_script``. Requests that
+        Raft refuses go back to their clients' threads.
+        """
         self._plain_reads = self._plain_writes = None
         if self._leader_changes != self._service.node.driver.leader_changes:
             self._leader_changes = self._service.node.driver.leader_changes
@@ -236,6 +242,7 @@ class Batch:
             operations.run_scripts(self._service, scripts, partial(_end_script, time.monotonic()))
 
     def _ask(self, reads: list[Request], rights: int, may_follow: bool) -> None:
+        """Start a read barrier. Continues in ``_finish_reads``."""
         began_s = time.monotonic()
 
         def end(pending: Pending) -> None:
@@ -249,6 +256,7 @@ class Batch:
             _give_back(reads)
 
     def _propose(self, writes: list[Request], basis: int, began_s: float, blind: bool) -> None:
+        """Propose the writes. Continues in ``_finish_writes`` once they are answered."""
         service = self._service
 
         def end(pending: Pending) -> None:
@@ -263,16 +271,16 @@ class Batch:
         except RaftError:
             self._writes_under_way.discard(blind)
             _give_back(writes)
-            service.node.loop.wake()  # more may have gathered, and this may be another thread
+            service.node.loop.wake()  # more writes may be queued, and this may be another thread
 
     def _propose_again(self, writes: list[Request], basis: int, blind: bool) -> None:
-        """These had to wait for a primary, and so had those that came after them."""
+        """Requeue writes that waited for a primary, ahead of those that arrived since."""
         waiting = writes + self._writes.pop(blind, [])
         self._gather(waiting, min(basis, self._bases.pop(blind, basis)), blind)
         self._service.node.loop.wake()
 
     def _gather(self, writes: list[Request], basis: int, blind: bool) -> None:
-        """Keep these for the next proposal, but for those of clients that have given up."""
+        """Queue writes for the next proposal, and fail those whose clients have given up."""
         gave_up = [request.client.has_given_up for request in writes]
         if waiting := [each for each, left in zip(writes, gave_up, strict=True) if not left]:
             self._writes[blind], self._bases[blind] = waiting, basis
@@ -282,12 +290,12 @@ class Batch:
 
 
 def _is_brief(connection: Connection, request: Request) -> bool:
-    """Whether the loop can see to it. Otherwise a thread that may wait does."""
+    """Whether the request is quick enough for the event loop. Otherwise the client's thread runs it."""
     client, state = connection.client, connection.executor.state
     if request.calls_count:
         return False
     match request.way:
-        case "wait":  # whoever keeps what it reads may hear of changes meanwhile
+        case "wait":  # a tracking client may get invalidations while it is blocked
             is_short = len(request.run[0]) <= WAIT_WORDS_MAX
             return is_short and client.language == "resp" and client.cache is None
         case "script":
@@ -321,7 +329,7 @@ def _end_writes(
         _give_back(writes)
         return
     done = operations.written(writes, pending)
-    if len(done) < len(writes):  # there are no writes for a moment
+    if len(done) < len(writes):  # writes are briefly stopped
         _give_back([request for request in writes if request not in done])
     accounting.ended(service, done, began_s, pending.last)
     for request in done:
@@ -335,10 +343,10 @@ def _end_writes(
 def _end_reads(
     service: Service, reads: Sequence[Request], began_s: float, pending: Pending, rights: int
 ) -> None:
-    """The store may be read for these now, or whoever led does not lead any more."""
+    """Execute and answer the reads after their barrier, or handle the barrier's failure."""
     if pending.error is not None:
         if time.monotonic() - began_s < HOLD_S:
-            _give_back(reads)  # their own threads wait
+            _give_back(reads)  # their own threads wait for a primary
             return
         for request in reads:
             request.error = from_raft(pending.error)
@@ -351,15 +359,15 @@ def _end_reads(
     if why_not is Unread.RIGHTS:
         _give_back(reads)  # each is admitted again
         return
-    # This thread must not take long, and a large value may keep the store busy. ``reply`` leaves what
-    # is missing to a thread that may wait. So it does with keys that have expired just now, and with
-    # reads that have to begin anew.
+    # This thread must not block, and a large value may keep the store busy. ``send_results`` hands
+    # reads without a result to the client's thread, including those that hit a just-expired key or
+    # need a new barrier.
     _answer(reads)
     accounting.ended(service, reads, began_s)
 
 
 def _end_script(began_s: float, request: Request, outcome: Outcome, last_index: int) -> None:
-    """The script has ended, or it was not run because this node does not lead."""
+    """Answer a finished script, or hand it to the client's thread if this node could not run it."""
     if error := operations.ran(request, outcome, last_index):
         request.error = from_raft(error)
         if request.error.definite and not request.client.has_given_up:

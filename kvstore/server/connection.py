@@ -1,32 +1,34 @@
-"""The life of a client's connection. One thread reads for all of them.
+"""A client connection, shared between the event loop and the client's own thread.
 
-Each connection has a thread of its own, ``client-N``, which sleeps as long as it can: with many
-clients, to wake a thread for each request would cost more than the requests. The thread ``raft-loop``
-reads for all connections whose threads sleep. The writes that it finds are proposed together, and the
-reads share one round: a ``Batch``. The loop also sends the replies (docs/adr/0018).
+Each connection has a thread, ``client-N``, that sleeps whenever it can: with many clients, waking a
+thread per request would cost more than the request. The event loop (thread ``raft-loop``) reads for
+all sleeping connections. It proposes their writes together and runs their reads behind one read
+barrier (``Batch``), and it sends the replies (docs/adr/0018).
 
-The own thread does what may take long: a request that arrives in pieces, a command that is not
-short, a long reply, a time without a primary. Then it sleeps again. The states say who has the client's requests:
+The client thread does whatever may be slow: a request that spans several reads, a long command, a
+large reply, or waiting for a primary. Then it sleeps again. The state says who owns the client's
+requests:
 
-| state | the requests are with | who reads | when the own thread wakes |
+| state | requests are with | reader | the client thread wakes |
 |---|---|---|---|
-| IDLE | nobody: there are none | raft-loop | when something comes that no batch can take |
-| BATCHED | a batch | raft-loop | as above, but after the batch: FOLLOWED |
-| FOLLOWED | a batch, and more are behind them | nobody | when the batch has answered |
-| RETURNED | nobody: their batch has failed, or left replies unsent | nobody | now, to finish them |
-| LISTENING | nobody: there are none | raft-loop | when anything comes |
-| AWAKE | the own thread | the own thread | |
+| IDLE | nobody: there are none | raft-loop | when a request can't be batched |
+| BATCHED | a batch | raft-loop | likewise, after the batch: BACKLOGGED |
+| BACKLOGGED | a batch, and more are queued | nobody | when the batch has answered |
+| RETURNED | nobody: the batch failed, or left replies unsent | nobody | now, to finish them |
+| LISTENING | nobody: there are none | raft-loop | on any input |
+| AWAKE | the client thread | the client thread | |
 
-A client is LISTENING instead of IDLE if it gets messages, or wants no replies. Replies must not
-cut a message in two, so they all go through its ``Outbox``. Whoever only hears of changes in what it
-keeps can be IDLE: it is told nothing while a reply is due (``kvstore/feeds/tracking/tracker.py``).
+A client is LISTENING instead of IDLE if it receives push messages or has turned replies off. A
+reply must not split a push, so all its output goes through its output buffer. A client that only
+receives invalidations can be IDLE: they are held while a reply is due
+(``kvstore/feeds/tracking/tracker.py``).
 
-A connection ends in one of these ways. In the first three, what has arrived is answered before.
-1. The client says QUIT, or closes its side. If it waits for an element, others get that.
-2. The client sends what is not the protocol. The error is the last reply.
-3. This node ceases to lead, or stops: ``stop_reading``. The client then looks for the new primary.
-4. The client stands still for STALL_S, within a request or with a reply unread.
-5. A reply can't be sent in full, which would garble all that follow: ``_cut_off``.
+A connection ends in one of these ways. In the first three, received requests are answered first.
+1. The client sends QUIT or closes its side. If it is blocked, the element goes to another client.
+2. The client violates the protocol. The error is the last reply.
+3. This node steps down or stops: ``stop_reading``. The client then looks for the new primary.
+4. The client stalls for STALL_S, in mid-request or with a reply unread.
+5. A reply can't be sent in full, which would corrupt all later ones: ``_disconnect``.
 """
 
 from __future__ import annotations
@@ -66,21 +68,23 @@ from raft.transport.tls import TlsSocket
 log = logging.getLogger(__name__)
 
 RECEIVE_BYTES: Final = 64 * 1024
-# While more of a request is to come: the more is done at once, the less each request costs.
+# The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
-HELD_S: Final = 0.05  # that a transaction waits for the rest of a request behind it
-# Within this time a request that has begun must go on, a reply must be read, and the client's host
-# must show that it is there.
+HELD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
+# The timeout for a partial request to continue, a reply to be read, or the client's host to
+# respond.
 STALL_S: Final = 60
 LINGER_S: Final = 10.0
-LAST_LOOK_S: Final = 0.2  # in which a client may die that was sent away with an element
-# Values for a line are looked at for JSON, which takes 0.3 s a MiB. A thread that hears peers can't
-# do that for more than this: a peer that is not heard is taken for dead.
+LAST_LOOK_S: Final = (
+    0.2  # how long to watch for a reset from a closing client with an unacknowledged pop
+)
+# Plain-text replies check values for JSON, at 0.3 s per MiB. The event loop encodes no more than
+# this, because it also reads from peers, and a peer that seems silent is presumed dead.
 LINES_BYTES_MAX: Final = 64 * 1024
 
 
 class State(Enum):
-    """Who acts for a connection: see the table above."""
+    """Which thread owns a connection's requests: see the module docstring."""
 
     IDLE = auto()
     BATCHED = auto()
@@ -90,12 +94,13 @@ class State(Enum):
     AWAKE = auto()
 
 
-# Each request looks at these several times, and Python 3.11 takes five times as long for ``State.IDLE``.
+# Each request reads these several times, and enum attribute access is five times slower in Python
+# 3.11.
 _IDLE, _BATCHED, _RETURNED = State.IDLE, State.BATCHED, State.RETURNED
 
 
 class Connection:
-    """The connection of one client. ``kvstore/server/batch.py`` reads for it while its thread sleeps."""
+    """One client's connection. ``kvstore/server/batch.py`` reads for it while its thread sleeps."""
 
     def __init__(
         self,
@@ -104,7 +109,7 @@ class Connection:
         service: Service,
         register: Callable[[Connection], None],
     ) -> None:
-        """``register`` lets the loop read for this connection until it is woken."""
+        """``register`` hands the socket to the event loop until the client thread is woken."""
         self.fd = sock.fileno()
         self._sock = sock
         self._service = service
@@ -116,25 +121,27 @@ class Connection:
         self._replies_to = self.client.replies_to = TwoWaySocket(
             sock, service.replies, STALL_S, self._may_read_ahead
         )
-        # These belong to the thread that reads: ``raft-loop`` or the connection's own.
+        # Owned by whichever thread is reading: ``raft-loop`` or the client thread.
         self._parser = self.client.parser = RequestParser(service.settings.request_bytes_max)
-        self.items: list[Item] = []  # received, and not yet answered or left to a batch
-        self._at_end = False  # nothing more will come
-        self._was_reset = False  # the client has left something unread
-        self._delivery: Delivery | None = None  # of the reply that is being sent for a batch
-        # Set by ``stop_reading``. The last line may then be cut, so a line without its end is not
-        # done.
+        self.items: list[Item] = []  # received, but not yet answered or batched
+        self._at_end = False
+        self._was_reset = False  # the client left data unread
+        self._delivery: Delivery | None = None  # the popped element in the batch reply being sent
+        # Set by ``stop_reading``. The last line may then be truncated, so an unterminated line is
+        # not executed.
         self._reads_no_more = False
-        # Guards ``state`` while several threads may change it: as long as a batch has requests.
+        # Guards ``state`` while a batch holds requests, when several threads may change it.
         self._lock = threading.Lock()
         self.state = State.AWAKE
-        # What a batch has left to the own thread, in the state RETURNED.
+        # The work that a batch has handed back, in state RETURNED.
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
-        # The own thread sleeps on this lock. Whoever wakes it releases the lock.
+        # The client thread sleeps on this lock. Releasing it wakes the thread.
         self._asleep = threading.Lock()
         self._asleep.acquire()
-        self._failure: Exception | None = None  # a bug, for the own thread to raise
+        self._failure: Exception | None = (
+            None  # a bug on the event loop, re-raised by the client thread
+        )
 
     def stop_reading(self) -> None:
         """Answer what has arrived, then close. From any thread."""
@@ -142,10 +149,10 @@ class Connection:
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
-    # ---- The connection's own thread ----
+    # ---- The client thread ----
 
     def serve(self) -> None:
-        """Answer until the connection ends. Raises OSError if the client is gone or stands still."""
+        """Serve requests until the connection ends. Raises OSError if the client is gone or stalls."""
         configure(self._sock, self._service.live_settings.silence_s, STALL_S)
         for option in (socket.SO_SNDTIMEO, socket.SO_RCVTIMEO):
             _set_stall(self._sock, option, STALL_S)
@@ -155,7 +162,8 @@ class Connection:
         self._service.statistics.connections_count += 1
         try:
             if isinstance(self._sock, TlsSocket):
-                # The first request may have come with the end of the handshake, so no poll sees it.
+                # The first request may have arrived with the end of the handshake, where poll can't
+                # see it.
                 with suppress(BlockingIOError):
                     self._take(self._sock.recv_all(may_wait=False))
                 self._answer()
@@ -177,7 +185,7 @@ class Connection:
             self._service.live_settings.answered(self.client.id)
             self._service.blocked.pop(self.client.id, None)
             self.client.unwatch()
-            self.client.await_pushes = lambda: None  # no cycle may keep the memory
+            self.client.await_pushes = lambda: None  # break the reference cycle
             self._stop_pushes()
             self._service.feeds.tracking.target_left(self.client)
             self._replies_to.close()
@@ -191,13 +199,15 @@ class Connection:
         return self.client.is_leaving or self._parser.broken or self._at_end
 
     def _sleep(self) -> None:
-        """Let ``raft-loop`` read, until there is something for this thread."""
+        """Let the event loop read until there is work for this thread."""
         client = self.client
         client.settle_outbox()
         is_plain = not (client.takes_pushes or client.muted)
         self.state = State.IDLE if is_plain else State.LISTENING
         self._register(self)
-        if self._service.feeds.tracking.is_target(client):  # maybe only since a moment ago
+        if self._service.feeds.tracking.is_target(
+            client
+        ):  # it may have just become a redirect target
             self._await_pushes()
         self._asleep.acquire()
         if self.state is State.RETURNED:
@@ -210,7 +220,7 @@ class Connection:
             raise self._failure
 
     def _send_unsent(self) -> None:
-        """Send the replies that the batch has left to this thread, if any."""
+        """Send any replies that the batch has handed to this thread."""
         replies, self._unsent = self._unsent, None
         if replies is None:
             return
@@ -219,22 +229,24 @@ class Connection:
                 self._send(group)
         except OSError:
             self._was_reset = True
-            self._cut_off()  # it stood still for STALL_S
+            self._cut_off()  # the client stalled for STALL_S
         finally:
             self._end_replies()
 
     def _await_pushes(self) -> None:
-        """Others may have something for this client: let its own thread settle that. Any thread."""
+        """Wake the client thread so that it sets up for push messages. Any thread."""
         sleeps = self.state in (State.IDLE, State.BATCHED, State.LISTENING)
         if sleeps and not self.client.takes_pushes and self._loop.unregister(self.fd):
             self.wake()
 
     def _answer(self, *, is_sending: bool = True) -> None:
-        """``is_sending``: the rest of a request that has begun is on its way."""
+        """Execute and answer ``items``. ``is_sending`` means that the rest of a partial request is
+        coming.
+        """
         items, self.items = self.items, []
         may_hold = is_sending and self.client.user is not None and not self._is_ending()
         if may_hold and self._parser.has_partial:
-            # What the client queues can wait for EXEC, to be done with what comes next.
+            # An open transaction can wait for its EXEC, and run together with what follows.
             end = len(items) - begun_transaction(items)
             items, self.items = items[:end], items[end:]
         for replies in grouped(self.executor.answer(items)):
@@ -242,14 +254,14 @@ class Connection:
         self._service.live_settings.answered(self.client.id)
 
     def _read_the_rest(self) -> None:
-        """If a request has begun to arrive, read on until none has."""
+        """Keep reading and answering until no partial request remains."""
         while not self._is_ending():
             if self._parser.is_paused:
                 self._parse()
             elif self._replies_to.has_received:
                 self._take(self._replies_to.take())
             elif self.items and not sends_soon(self._sock, HELD_S):
-                self._answer(is_sending=False)  # it may wait for the reply to MULTI
+                self._answer(is_sending=False)  # the client may be waiting for the reply to MULTI
                 continue
             elif self._parser.has_partial:
                 self._take(receive_some(self._sock, PIPELINE_BYTES))
@@ -270,10 +282,10 @@ class Connection:
     def _cut_off(self) -> None:
         cut(self._sock)
 
-    # ---- The thread that reads ----
+    # ---- Whichever thread is reading ----
 
     def _take(self, data: bytes) -> None:
-        """Add what has been received to the requests; b"" is the end."""
+        """Parse received bytes into ``items``. Empty data means EOF."""
         if data:
             self._note_received(len(data))
             self._parser.feed(data)
@@ -298,14 +310,14 @@ class Connection:
     def read(
         self, receiver: Receiver, join: Callable[[Connection, Sequence[list[bytes]]], bool]
     ) -> bool:
-        """Take what has arrived, and let it ``join`` a batch. False: the own thread has to see to it."""
+        """Read from the socket and batch the requests. Returns False if the client thread must take over."""
         if self.state is _RETURNED:
-            return False  # the own thread is about to read
+            return False  # the client thread is about to read
         try:
             data = receiver.receive(self._sock)
         except BlockingIOError:
             return True
-        except OSError as error:  # a host that is silent may have lost its network alone
+        except OSError as error:  # a silent host may only have lost its network
             data, self._was_reset = b"", isinstance(error, ConnectionError)
         parser = self._parser
         run = parser.take_whole(data) if self.state is _IDLE else []
@@ -320,7 +332,7 @@ class Connection:
         return join(self, run)
 
     def turn_away(self) -> bool:
-        """Refuse here what this client may not send: that must not cost more than to serve it."""
+        """Reject forbidden requests on the event loop, so that a refusal costs no more than serving."""
         client, items = self.client, self.items
         if client.may_all or client.queue is not None or client.outbox is not None or not items:
             return False
@@ -335,14 +347,14 @@ class Connection:
         try:
             sent = send_without_waiting(self._sock, replies)
             self._note_sent(sent)
-        except OSError:  # it is gone, or does not read
+        except OSError:  # the client is gone, or is not reading
             sent = 0
         if sent < len(replies):
             self._cut_off()
         return True
 
     def wake(self, failure: Exception | None = None) -> None:
-        """``raft-loop`` reads no more: let the own thread go on, if need be after the batch."""
+        """Wake the client thread, after any batch in flight. The event loop has stopped reading."""
         if self.client.last.command == "CONFIG|SET":
             self._service.live_settings.asked(self.client.id)
         blocked = None
@@ -353,11 +365,11 @@ class Connection:
             elif self.state in (State.IDLE, State.LISTENING):
                 self.state = State.AWAKE
                 self._asleep.release()
-        if blocked is not None:  # it has sent more, or has gone, which may not stay unseen
+        if blocked is not None:  # it sent more or disconnected: keep watching for a disconnect
             self.client.link.when_gone(partial(self._service.blocked_clients.end, blocked))
 
     def begin_wait(self, request: Request) -> None:
-        """Do a request that may wait for an element. Whoever waits is as good as in a batch."""
+        """Start a blocking command, which counts as batched. Continues in ``_finish_blocking``."""
         begin_reply = partial(self.executor.begin_reply, request)
         operations.wait(request, begin_reply, partial(self._end_wait, request, time.monotonic()))
 
@@ -374,15 +386,15 @@ class Connection:
         accounting.ended(self._service, [request], began_s, last_index)
         self.reply(request.run, request.results)
 
-    # ---- The thread that ends a batch, on which others depend: it must not wait ----
+    # ---- The thread that completes a batch: it must not block ----
 
     def take_back(self, run: Sequence[Argv]) -> None:
-        """The batch has failed, and nothing of ``run`` was proposed: the own thread answers it."""
+        """Hand the commands of a failed batch to the client thread. None of them was proposed."""
         self._returned = run
         self._return()
 
     def _reply_slowly(self, replies: Iterator[Encoded]) -> None:
-        """Leave these replies to the connection's own thread, which goes on in ``_send_unsent``."""
+        """Hand these replies to the client thread. Continues in ``_send_unsent``."""
         self._unsent = replies
         self._return()
 
@@ -392,17 +404,17 @@ class Connection:
             self._asleep.release()
 
     def reply(self, run: Sequence[Argv], results: Sequence[Result]) -> None:
-        """Send the replies. What has no result is yet to be done.
+        """Send the replies. Commands without a result have yet to run.
 
-        A client that does not read can't hold this thread: what it does not take at once, and all
-        that takes long, is left to the connection's own thread.
+        A client that does not read can't block this thread: anything slow, and anything that the
+        socket does not accept immediately, goes to the client thread.
         """
         client = self.client
         data = b""
         if client.language == "resp" and len(results) == len(run):
             data = resp.encode_short(results, client.protocol)
         if not data:
-            self.executor.state.begin()  # what is missing has patience of its own
+            self.executor.state.begin()  # the remaining commands get a fresh timeout
             replies = self.executor.encoded(run, results)
             limit_bytes = LINES_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
             size_bytes = sum(reply_size_bytes(reply) for reply, _ in results)
@@ -413,7 +425,7 @@ class Connection:
         self.answer(data)
 
     def reply_plain(self, request: Request) -> None:
-        """``reply`` to plain SETs that were done, or with what plain GETs have found."""
+        """Like ``send_results``, for successful fast-path SETs or GETs."""
         if request.way == "write":
             self.answer(resp.OK_LINE * request.size)
         elif data := resp.encode_strings(request.strings, self.client.protocol):
@@ -422,19 +434,19 @@ class Connection:
             self.reply(request.run, [(value, 0) for value in request.strings])
 
     def answer(self, data: bytes) -> None:
-        """Send the last replies of a batch."""
+        """Send encoded replies without blocking, and finish the batch."""
         cache, outbox = self.client.cache, self.client.outbox
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
-            # Nobody adds to the outbox before ``end_reply``.
+            # Nothing is added to the output buffer before ``end_reply``.
             is_free = outbox is None or outbox.is_empty
             count = send_without_waiting(self._sock, data) if is_free else 0
             self._note_sent(count)
         except BlockingIOError:
             count = 0
         except OSError:
-            count = len(data)  # the client is gone, which the own thread will see
+            count = len(data)  # the client is gone, which its thread will notice
             self._was_reset = True
         if count < len(data):
             self._reply_slowly(iter((data[count:],)))
@@ -450,7 +462,7 @@ class Connection:
             self._delivery = None
 
     def _end_batch(self) -> None:
-        """All replies are sent."""
+        """Return to IDLE, or wake the client thread if more requests are queued."""
         self._end_replies()
         with self._lock:
             if self.state is _BATCHED:
@@ -462,18 +474,18 @@ class Connection:
 
 
 def _set_stall(sock: socket.socket, option: int, seconds: int) -> None:
-    """Bound each send or receive by the kernel. That costs nothing as long as it isn't reached."""
+    """Set a kernel timeout for each send or receive, which costs nothing until it fires."""
     sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", seconds, 0))
 
 
 def close_gently(sock: socket.socket) -> None:
-    """Let the client read the error, before the reset that closing on unread bytes would send."""
+    """Drain the socket so that the client can read the error. Closing with unread input sends a reset."""
     try:
         sock.shutdown(socket.SHUT_WR)
     except OSError:
         return  # the client has reset the connection: ENOTCONN, which is no ConnectionError
     _set_stall(sock, socket.SO_RCVTIMEO, 1)
-    # A client that still sends what is too large reads the answer only when it has sent it all.
+    # A client that is still sending an oversized request reads the reply only afterwards.
     until_s = time.monotonic() + LINGER_S
     while time.monotonic() < until_s and sock.recv(RECEIVE_BYTES):
         pass

@@ -1,8 +1,8 @@
-"""How many connections a port has, and which one yields.
+"""Connection limits for a listening port.
 
-If all are taken, the connection goes that has been there longest without a login. So a port never uses
-more files and threads than it has places, and a crowd of strangers keeps no user out. The same happens
-when the system's task limit is near (``kvstore/node/task_limit.py``).
+When all slots are taken, the oldest unauthenticated connection is evicted. So a port never uses
+more files and threads than it has slots, and a flood of unauthenticated clients can't lock users
+out. The same applies near the system's task limit (``kvstore/node/task_limit.py``).
 """
 
 from __future__ import annotations
@@ -27,88 +27,91 @@ from raft.transport.tls import TlsSocket
 log = logging.getLogger(__name__)
 
 PLACES_MAX: Final = 64
-LEAVE_S: Final = 1.0  # a thread whose connection was cut ends within milliseconds
+LEAVE_S: Final = 1.0  # the thread of an evicted connection exits within milliseconds
 ACCEPT_PAUSE_S: Final = 0.1
 COMPLAINT_PAUSE_S: Final = 10.0
 
 
 class Place:
-    """That of one connection."""
+    """One connection's slot in a port's limit."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self.client: Client | None = None  # None: it has yet to say who it is
+        self.client: Client | None = None  # None until the client is identified
         self._sock = sock
         self._is_cut = False
 
     @property
     def has_user(self) -> bool:
-        """Whether somebody has it who has logged in, or need not."""
+        """Whether the client has logged in, or does not need to."""
         return self.client is not None and self.client.user is not None
 
     def encrypt(self, context: ssl.SSLContext) -> TlsSocket:
-        """Speak TLS from now on. ``shake_hands`` has to follow. Raises OSError."""
+        """Wrap the socket in TLS. The caller then runs the handshake. Raises OSError."""
         self._sock = encrypted = TlsSocket(self._sock, context)
-        # ``cut`` writes _is_cut, then reads _sock. So one of the two cuts this socket.
+        # ``disconnect`` sets the flag and then reads _sock, so one of the two shuts this socket
+        # down.
         if self._is_cut:
             cut(encrypted)
         return encrypted
 
     def cut(self) -> None:
-        """End the connection. From any thread."""
+        """Shut the connection down. Any thread."""
         self._is_cut = True
         cut(self._sock)
 
     def close(self) -> None:
-        """With TLS the connection has another socket than the one that was accepted."""
+        """Close the current socket, which with TLS is not the one that was accepted."""
         self._sock.close()
 
 
 class Port(socketserver.ThreadingTCPServer):
-    """Bound from its creation on, so that a port in use is known at once. It accepts when told to."""
+    """A TCP server with a connection limit. It binds on creation, so a port in use fails early."""
 
     daemon_threads = True
     request_queue_size = LISTEN_BACKLOG
-    task_reserve_share = 1.0  # how much of the reserve of threads its connections leave free
+    task_reserve_share = 1.0  # the share of the thread reserve that its connections leave free
 
     def __init__(self, host: str, port: int) -> None:
         """Bind the address. Raises AddressError."""
         bound = bind(host, port)
         super().__init__((host, port), socketserver.BaseRequestHandler, bind_and_activate=False)
-        self.socket.close()  # it can only be of IPv4
+        self.socket.close()  # socketserver's own socket is IPv4 only
         self.socket = bound
         self._task_limit = TaskLimit()
-        self._warned_s = -math.inf  # when the log last told of a lack of files or threads
-        # Guards the following fields, and is notified when a place is free again.
+        self._warned_s = -math.inf  # when a lack of files or threads was last logged
+        # Guards the following fields, and is notified when a slot is freed.
         self._change = threading.Condition()
-        self._taken: dict[object, Place] = {}  # by the sockets that were accepted
-        # The same without those that were cut, or were seen to have a user. The oldest come first.
+        self._taken: dict[object, Place] = {}  # by accepted socket
+        # The slots not yet evicted or seen to be authenticated, oldest first.
         self._strangers: dict[object, Place] = {}
 
     @property
     def places_max(self) -> int:
-        """How many connections it has at a time."""
+        """The maximum number of simultaneous connections."""
         return PLACES_MAX
 
     def place_of(self, request: object) -> Place:
-        """The place of a connection, by the socket that was accepted."""
+        """Return the slot of an accepted socket."""
         return self._taken[request]
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Mostly the other side is gone. A bug ends the connection that met it."""
+        """Log a connection's error: usually a disconnect. A bug closes only the connection that hit it."""
         error = sys.exception()
         if isinstance(error, OSError):
             log.debug("connection ended client=%s: %r", client_address, error)
         else:
             log.error("connection failed client=%s", client_address, exc_info=error)
 
-    # ---- The thread that accepts ----
+    # ---- The accepting thread ----
 
     def get_request(self) -> tuple[socket.socket, object]:
         """Accept a connection."""
         return self.accept(self.socket)
 
     def accept(self, listening: socket.socket) -> tuple[socket.socket, object]:
-        """If the system has no file left, rest for a moment; the client waits meanwhile."""
+        """Accept a connection. Pauses briefly if out of file descriptors; the client stays in the
+        backlog.
+        """
         try:
             return listening.accept()
         except OSError as error:
@@ -118,13 +121,13 @@ class Port(socketserver.ThreadingTCPServer):
             raise  # socketserver then goes on to the next client
 
     def _complain(self, text: str, *values: object) -> None:
-        """Log it, but not for each client of a crowd."""
+        """Log a warning at most once per WARNING_INTERVAL_S."""
         if time.monotonic() > self._warned_s + COMPLAINT_PAUSE_S:
             self._warned_s = time.monotonic()
             log.warning(text, *values)
 
     def process_request(self, request: object, client_address: object) -> None:
-        """Give a new connection its place and its thread, or refuse it."""
+        """Give a new connection a slot and a thread, or refuse it."""
         assert isinstance(request, socket.socket)
         if is_one_of_the_last(request.fileno()):
             self._complain("connection refused: the last open files are for the log (ulimit -n)")
@@ -146,11 +149,11 @@ class Port(socketserver.ThreadingTCPServer):
             self.refuse(request, "the server has no thread left for another client")
 
     def refuse(self, request: socket.socket, why: str) -> None:
-        """End a connection that there is no room for; ``why`` is for its client."""
+        """Close a connection that exceeds the limit. ``reason`` is for the client."""
         self.shutdown_request(request)
 
     def _take_place(self, sock: socket.socket, *, has_thread: bool) -> bool:
-        """Whether there is one: users may have all of them. May wait for LEAVE_S."""
+        """Take a slot, or return False if users hold them all. May wait for EVICTION_WAIT_S."""
         with self._change:
             is_full = len(self._taken) >= self.places_max or not has_thread
             if is_full and not self._make_room():
@@ -159,7 +162,7 @@ class Port(socketserver.ThreadingTCPServer):
             return True
 
     def _make_room(self) -> bool:
-        """Whether the oldest stranger has gone."""
+        """Evict the oldest unauthenticated connection. Returns whether its slot was freed."""
         while self._strangers:
             oldest = next(iter(self._strangers))
             if not self._strangers.pop(oldest).has_user:
@@ -170,7 +173,7 @@ class Port(socketserver.ThreadingTCPServer):
         return self._change.wait_for(lambda: oldest not in self._taken, LEAVE_S)
 
     def close_request(self, request: object) -> None:
-        """Called at the end of every connection, also of one that was refused."""
+        """Release the slot. Called for every connection, including refused ones."""
         super().close_request(request)  # type: ignore[arg-type]
         with self._change:
             self._strangers.pop(request, None)

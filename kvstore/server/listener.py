@@ -1,6 +1,7 @@
-"""The client port.
+"""The listener for the client port, which also drives the server's periodic tasks.
 
-Threads ``accept-clients`` and ``accept-local``. Read on in ``kvstore/server/connection.py``.
+Runs on the threads ``accept-clients`` and ``accept-local``. Each connection continues in
+``kvstore/server/connection.py``.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ from raft.util.fatal import Guard
 log = logging.getLogger(__name__)
 
 TLS_HANDSHAKE_S: Final = 10.0
-LAST_ANSWERS_S: Final = 3.0  # that a node that stops waits for the last answers
+LAST_ANSWERS_S: Final = 3.0  # how long a stopping node waits for the last replies
 LOOK_S: Final = 0.1  # how often ``service_actions`` is called
 IDLE_LOOK_S: Final = 1.0
-COMPLAINT_PAUSE_S: Final = 1.0  # a crowd of strangers must not fill the disk with complaints
+COMPLAINT_PAUSE_S: Final = 1.0  # so that unauthenticated clients can't fill the disk with warnings
 
 
 def _refuse_plain(sock: socket.socket, peer_port: int) -> None:
-    """Say why, in the client's language. Another node learns where it can ask."""
+    """Tell a non-TLS client to use TLS, in its own protocol. A peer also learns the peer port."""
     error = AccessError("this port speaks TLS: use rediss://, or redis-cli --tls")
     error.peer_port = peer_port
     is_redis = sock.recv(1, socket.MSG_PEEK) == b"*"
@@ -51,28 +52,28 @@ class TCPServer(Port):
 
     def __init__(self, host: str, port: int) -> None:
         super().__init__(host, port)
-        # Set by ``serve``. The first one is needed as soon as the node runs: see ``close_clients``.
+        # Set by ``serve``. ``service`` is needed as soon as the node runs: see ``close_clients``.
         self.service: Service
         self.reader: ClientReader
         self._news: SwitchNews
         self._local: UnixSocket | None = None
         self._connections: set[Connection] = set()
-        self._is_shut = False  # set before ``close_clients`` looks at the connections
-        self._complained_s = 0.0  # when the log last told of a handshake that failed
-        self._stands_still = False  # as this was seen last
-        self._idle_looked_s = 0.0  # when it was last looked for clients that say nothing
+        self._is_shut = False  # set before ``close_clients`` iterates over the connections
+        self._complained_s = 0.0  # when a failed handshake was last logged
+        self._stands_still = False  # at the last ``service_actions``
+        self._idle_looked_s = 0.0  # when idle clients were last checked
 
     def open_unix_socket(self, path: Path) -> None:
-        """Also take clients that connect there, once ``serve`` is called. Raises AddressError."""
+        """Also accept clients on a Unix socket, once ``serve`` is called. Raises AddressError."""
         self._local = UnixSocket(path, self)
 
     @property
     def sockets(self) -> tuple[socket.socket, ...]:
-        """Those to which clients connect."""
+        """The listening sockets."""
         return (self.socket,) if self._local is None else (self.socket, self._local.socket)
 
     def remove_unix_socket(self) -> None:
-        """Remove its file, if there is one."""
+        """Remove the Unix socket's file, if any."""
         if self._local is not None:
             self._local.remove_file()
 
@@ -91,14 +92,14 @@ class TCPServer(Port):
             threading.Thread(target=run, args=(LOOK_S,), name="accept-local", daemon=True).start()
 
     def shutdown(self) -> None:
-        """Accept nobody any more."""
+        """Stop accepting connections."""
         self._is_shut = True
         if self._local is not None:
             self._local.shutdown()
         super().shutdown()
 
     def server_close(self) -> None:
-        """Take no more clients, answer no other node, and end the process that runs scripts."""
+        """Close the listening sockets, and stop cluster queries and the script worker."""
         if self._local is not None:
             self._local.server_close()
         super().server_close()
@@ -112,14 +113,14 @@ class TCPServer(Port):
             connection.stop_reading()
 
     def await_clients(self) -> None:
-        """After ``close_clients``: give those a moment that wait for an answer."""
+        """After ``close_clients``, wait briefly for the outstanding replies."""
         with self._change:
             self._change.wait_for(lambda: not self._taken, LAST_ANSWERS_S)
 
     def step_down(self) -> None:
-        """Another node leads: only clients that want the primary itself have to look for it."""
+        """Close the clients that need the primary itself, now that another node leads."""
         if self.service.settings.witness:
-            return  # nobody took it for the primary
+            return  # no client took a witness for the primary
         if not self.service.serves_all:
             self.close_clients()
             return
@@ -131,18 +132,18 @@ class TCPServer(Port):
 
     @property
     def places_max(self) -> int:
-        """A place for each client that ``--max-clients`` allows, but for those at ``--http-port``."""
+        """The ``--max-clients`` limit, minus the clients on ``--http-port``."""
         return self.service.settings.max_clients - self.service.http_clients_count
 
     def refuse(self, request: socket.socket, why: str) -> None:
-        """Say so in Redis' words: the client has not yet shown what it speaks."""
+        """Refuse with a RESP error, as the client's protocol is not known yet."""
         self.service.statistics.refusals_count += 1
         with suppress(OSError):
             request.sendall(f"-ERR {why}\r\n".encode())
         super().refuse(request, why)
 
     def service_actions(self) -> None:
-        """Called between two looks for new connections."""
+        """Run the periodic tasks. ``socketserver`` calls this between polls for new connections."""
         self.service.replies.make_room()
         if self.service.node.stands_still and not self._stands_still:
             self.close_clients()  # another node can answer them
@@ -184,7 +185,7 @@ class TCPServer(Port):
             self._connections.remove(connection)
 
     def _secured(self, request: socket.socket, client: str, place: Place) -> socket.socket | None:
-        """The connection, encrypted if it has to be. None: the client does not do what it must."""
+        """Return the socket, wrapped in TLS if needed, or None if the client fails the TLS requirements."""
         certificates, settings = self.service.certificates, self.service.settings
         if certificates is None or request.family == socket.AF_UNIX:
             return request

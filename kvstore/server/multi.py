@@ -1,6 +1,6 @@
-"""MULTI, EXEC, DISCARD, WATCH and UNWATCH for a client.
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
-``kvstore/state/transactions.py`` has what becomes of a transaction in the log.
+``kvstore/state/transactions.py`` defines how a transaction is stored in the log and applied.
 """
 
 from __future__ import annotations
@@ -36,33 +36,35 @@ _WATCH: Final = registry.COMMANDS["WATCH"]
 
 
 class Caller(Protocol):
-    """Whoever carries out the rest: the client's ``Executor``."""
+    """The interface that transactions need from the client's ``Executor``."""
 
     def call(self, name: str, argv: Argv) -> tuple[Reply, float]:
-        """The reply of a command that is not for the store, and how long it has taken."""
+        """Run a local command's handler. Returns the reply and the CPU time spent."""
 
     def begin_reply(self, request: Request) -> None:
-        """The client is about to read this."""
+        """Register the keys that the request reads, for client-side caching."""
 
 
 class ExecAbortError(BadRequestError):
-    """Nothing of a transaction was done."""
+    """EXEC discarded the transaction without running any command."""
 
     resp_code = "EXECABORT"
 
 
 class Transactions:
-    """Those of one client."""
+    """Handles one client's transaction commands."""
 
     def __init__(self, client: Client, state: ReplicatedState) -> None:
         self._client = client
         self._service = client.service
         self._node = client.service.node
         self._state = state
-        self._user_at_multi: User | None = None  # each queued command was checked for this one
+        self._user_at_multi: User | None = (
+            None  # the user for whom the queued commands were admitted
+        )
 
     def do(self, name: str, argv: Argv, caller: Caller) -> Reply:
-        """Carry out one of TRANSACTION_COMMANDS. EXEC needs the ``caller`` for some that were queued."""
+        """Execute one of TRANSACTION_COMMANDS. EXEC uses ``caller`` for queued local commands."""
         client = self._client
         match name:
             case "MULTI":
@@ -88,13 +90,13 @@ class Transactions:
         self._user_at_multi = client.user
 
     def enqueue(self, queue: CommandQueue, item: Item, command: Command | KVError) -> Reply:
-        """Queue a request, or break the transaction; returns what to answer.
+        """Queue a command, or mark the transaction as failed. Returns the reply.
 
-        ``command`` is that of the request, or the reason why it may not be carried out.
+        ``spec`` is the result of admission: the command's spec, or the error.
         """
         if isinstance(command, KVError):
             has_no_database = isinstance(command, NoDatabaseError)
-            # As in Redis, EXEC answers a wrong argument, and does the rest.
+            # As in Redis, EXEC reports a bad argument and runs the other commands.
             is_for_exec = has_no_database or admission.has_wrong_arguments(item)
             refusal = None if is_for_exec else command
         else:
@@ -111,7 +113,7 @@ class Transactions:
         return SimpleString("QUEUED")
 
     def refuse(self, item: Item, error: KVError) -> KVError:
-        """EXEC, or another command that is never queued, was refused; returns what to answer."""
+        """Fail the transaction after EXEC or another unqueued command was rejected. Returns the reply."""
         if self._client.queue is not None:
             self._client.queue.break_off()
         if isinstance(item, KVError) or item[0].upper() != b"EXEC":
@@ -129,7 +131,7 @@ class Transactions:
             return None
         if self._client.is_readonly and "read" in command.flags:
             return None
-        # Cluster clients learn from the first command that they are wrong here.
+        # Redirect cluster clients at the first command.
         primary = None if self._node.is_leader else self._node.status().leader
         if primary is None:
             return None
@@ -174,14 +176,17 @@ class Transactions:
             )
         cache, watched = client.cache, client.watched
         request = Transaction(client, queue.for_store(), watched.versions)
-        request.was_shown = True  # below, each in its place
-        for command, argv in request.asked():  # there was room when they were queued
+        request.was_shown = True  # each command is sent to MONITOR below, in order
+        for (
+            command,
+            argv,
+        ) in request.asked():  # memory or disk may have run out since they were queued
             if error := admission.no_room(client, command, argv):
                 raise _discarded(error)
         if request.run or watched.versions:
             if watched.versions and request.way != "read":
-                # The client may have read a watched key at any node, so everything that it can have
-                # seen has to be applied here before we ask whether one has changed.
+                # The client may have read a watched key on any node, so apply everything it could
+                # have seen before checking for changes.
                 if error := self._state.hold(self._service.proposals.catch_up):
                     raise error
                 if watched.is_touched:
@@ -195,13 +200,13 @@ class Transactions:
                 return NULL_ARRAY
         replies = (reply for reply, _ in request.results)
         told = [self._reply_to(queued, replies, caller) for queued in queue.commands]
-        # CLIENT TRACKING ON is done after the reads of the same transaction.
+        # CLIENT TRACKING ON takes effect after the reads of the same transaction.
         if client.cache not in (cache, None):
             self._service.feeds.tracking.end_cache(client.cache)
         return told
 
     def _keep_scripts(self, queue: CommandQueue) -> None:
-        """Know what SCRIPT LOAD will load: all that is for the store, such as EVALSHA, is done before it."""
+        """Cache the scripts of queued SCRIPT LOADs, because store commands such as EVALSHA run first."""
         for queued in queue.commands:
             if not isinstance(queued, KVError) and queued.command.name == "SCRIPT":
                 word, *rest = queued.argv[1:]
@@ -211,7 +216,7 @@ class Transactions:
     def _reply_to(
         self, queued: Queued | KVError, replies: Iterator[Reply], caller: Caller
     ) -> Reply:
-        """The reply to one command of a transaction; ``replies`` has those of the store."""
+        """Return the reply to one queued command. ``replies`` yields those of the store commands."""
         if isinstance(queued, KVError):
             return queued
         command, _, argv = queued

@@ -1,9 +1,9 @@
-"""What is done for requests: written once, for all roads.
+"""The store operations that both request paths share: write, read, script and blocking command.
 
-Each kind of work has two halves. The first one asks others (the log, the primary, the scripts' process, those who
-wait), and gives them a callback. The second one makes results of what they say. ``raft-loop`` lets the callback do
-the second half, for the requests of many clients (``batch.py``). A thread that may wait sleeps between the halves, and
-does the second one itself (``retry.py``).
+Each has two halves. The first submits the work with a callback, to the log, the primary, the script
+worker or the wait queues. The second (``finish_*``) turns the outcome into results. The event loop
+runs the second half in the callback, for many clients at once (``batch.py``). A client thread
+sleeps between the halves and runs the second itself (``retry.py``).
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from kvstore.state.store import KeyValueStore, Result
 from raft.core.errors import RaftError
 from raft.requests.pending import Pending
 
-# Reads that came together share one look at the store for about this long. Then others have their turn.
+# Batched reads hold the store lock for about this long before yielding it.
 READS_S_MAX: Final = 0.05
-PLAIN_S_MAX: Final = 0.001  # that a plain GET takes: nobody has to time it
-GETS_TOGETHER: Final = 4096  # a look-up is full with so many keys: some 2 ms worth
+PLAIN_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
+GETS_TOGETHER: Final = 4096  # keys per bulk lookup: about 2 ms
 _size_of: Final = attrgetter("size")
 
 # ---- Writes --------------------------------------------------------------------------------------
@@ -47,7 +47,7 @@ def propose(
     blind: bool,
     basis: int,
 ) -> None:
-    """Have these done together. Sorts them by their place in the log. Raises as ``propose_later``."""
+    """Propose the requests together, sorting the list into log order. Raises like ``propose_later``."""
     together: list[Write] = []
     sets: list[PlainSets] = []
     for request in requests:
@@ -61,7 +61,7 @@ def propose(
 
 
 def written(requests: Sequence[Request], pending: Pending) -> Sequence[Request]:
-    """Give each request its results. Returns those that are done: there may be no writes for a moment."""
+    """Give each request its results. Returns those that ran: writes may be briefly stopped."""
     results = results_of(pending, sum(map(_size_of, requests)))
     are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
     done, begin = [], 0
@@ -81,12 +81,12 @@ def written(requests: Sequence[Request], pending: Pending) -> Sequence[Request]:
 
 
 class Unread(Enum):
-    """Why nothing was read."""
+    """Why ``execute_reads`` read nothing."""
 
-    BUSY = auto()  # others have the store for longer than the reader can wait
-    OUTDATED = auto()  # another node may have led meanwhile
-    RIGHTS = auto()  # users have changed since the requests were admitted
-    EXPIRED = auto()  # a key's time is over, which only the log can say for sure
+    BUSY = auto()  # the store lock was not available in time
+    OUTDATED = auto()  # another node may have led since the barrier
+    RIGHTS = auto()  # since the requests were admitted
+    EXPIRED = auto()  # a key seems expired, which only the log can confirm
 
 
 def read(
@@ -98,10 +98,10 @@ def read(
     since: Pending | None = None,
     wait_s: float = -1,
 ) -> Unread | None:
-    """Read the store for the first of these, as far as READS_S_MAX allows.
+    """Execute as many of the reads as fit in READS_S_MAX.
 
-    ``rights`` is the revision of the users for whom they were admitted. ``since`` is the barrier behind which
-    all is there that anybody can have seen. None: the reader takes what this node has.
+    ``acl_revision`` is the ACL revision at admission. ``barrier`` is the completed read barrier, or
+    None for a stale read of the local state.
     """
     machine = service.machine
     if not machine.lock.acquire(timeout=wait_s):
@@ -140,7 +140,7 @@ def read(
 def _read_gets(
     store: KeyValueStore, requests: Sequence[Request], now_ms: int, until_s: float
 ) -> list[Request]:
-    """Look up the keys of all plain GETs together, until then. Returns the requests to be read one by one."""
+    """Look up all fast-path GETs in bulk until ``until_s``. Returns the requests to read one by one."""
     left: list[Request] = []
     gets: list[Request] = []
     names: list[bytes] = []
@@ -162,7 +162,9 @@ def _read_gets(
 def _look_up(
     store: KeyValueStore, gets: list[Request], names: list[bytes], now_ms: int
 ) -> list[Request]:
-    """Give these their ``strings``. Returns those with a key that has expired, or is no short string."""
+    """Set each request's ``strings``. Returns those with an expired key or a value that is not a
+    short string.
+    """
     values = store.strings(gets[0].database, names, now_ms)
     if values is None and len(gets) == 1:
         return gets
@@ -178,13 +180,13 @@ def _look_up(
 
 
 def _timed(request: Request, run: Iterable[Argv], until_s: float) -> Iterator[Argv]:
-    """What a request reads, until then."""
+    """Yield a request's commands until ``until_s``, timing each for the slow log."""
     now_s = time.monotonic()
     for argv in run:
         began_s = now_s
         try:
             yield argv
-        finally:  # also if its reply is so large that it is the last one
+        finally:  # also if a large reply makes this the last command
             now_s = time.monotonic()
             _note_time(request, argv, now_s - began_s)
         if now_s > until_s:
@@ -192,7 +194,6 @@ def _timed(request: Request, run: Iterable[Argv], until_s: float) -> Iterator[Ar
 
 
 def _note_time(request: Request, argv: Argv, took_s: float) -> None:
-    """Tell the slow log, if that was long."""
     client = request.client
     slow_log = client.service.machine.slow_log
     if took_s >= slow_log.slower_than_s:
@@ -205,7 +206,7 @@ def _note_time(request: Request, argv: Argv, took_s: float) -> None:
 def run_scripts(
     service: Service, requests: Sequence[Request], on_done: Callable[[Request, Outcome, int], None]
 ) -> None:
-    """Have the scripts in these run, here or at the primary."""
+    """Submit script requests, to run locally or on the primary. Continues in ``on_done``."""
     service.run_jobs([_job(request, partial(on_done, request)) for request in requests])
 
 
@@ -220,7 +221,7 @@ def _job(request: Request, on_done: OnDone) -> Job:
 
 
 def ran(request: Request, outcome: Outcome, last_index: int) -> RaftError | None:
-    """Take what a script came to. Returns the error if no node could run it."""
+    """Store the script's replies or error on the request. Returns the error if no node could run it."""
     request.client.note_write(last_index)
     if isinstance(outcome, RaftError):
         return outcome
@@ -233,19 +234,19 @@ def ran(request: Request, outcome: Outcome, last_index: int) -> RaftError | None
     return None
 
 
-# ---- Requests that wait for an element -----------------------------------------------------------
+# ---- Blocking commands ----
 
 
 def wait(
     request: Request, on_read: Callable[[], None], on_done: Callable[[Result | None, int], None]
 ) -> BlockedClient:
-    """Let the client wait if there is nothing for it. For the callbacks see ``BlockedClient``."""
+    """Start a command that blocks if no element is available. See ``BlockedClient`` for the callbacks."""
     client = request.client
     (argv,) = request.run
 
     def refusal() -> KVError | None:
         found = admit(client, [*argv])
-        # What it waits for is there already, and takes no more room in another list.
+        # Moving an existing element to another list needs no more memory.
         is_free = isinstance(found, OutOfMemoryError)
         return found if isinstance(found, KVError) and not is_free else None
 
@@ -260,14 +261,14 @@ def wait(
 
 
 def waited(request: Request, result: Result | None, last_index: int) -> bool:
-    """Take what has come. False: the client has left before it could get that, which then goes back."""
+    """Store the result on the request. Returns False if the client left; its element is then requeued."""
     client = request.client
     assert client.blocked is not None
     blocked = client.blocked
     client.end_wait()
     if result is None or client.unread.misses(blocked.delivery):
         return False
-    if not blocked.places:  # there was something for it at once, so it took as long as others
+    if not blocked.places:  # it never blocked, so it is timed like any other command
         request.way = "read" if blocked.is_reading else "write"
     client.note_write(last_index)
     request.delivery = blocked.delivery

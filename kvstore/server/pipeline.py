@@ -1,8 +1,8 @@
-"""Makes requests of what a client has sent together: as much as can be carried out at once, in the order sent.
+"""Splits a client's pipeline into requests: the longest sequences that can execute together, in order.
 
-Every road uses this, so that each finds the same cuts. What is carried out by itself costs a round among the nodes.
-So writes, scripts and transactions that follow each other are one request (``Together``), with the short reads
-between them.
+Both request paths use this, so they split at the same points. Each request costs a round trip
+between nodes, so consecutive writes, scripts and transactions form one request (``RequestGroup``),
+along with the short reads between them.
 """
 
 from __future__ import annotations
@@ -24,27 +24,27 @@ from kvstore.service.proposals import with_id
 from kvstore.state.transactions import CommandQueue
 from kvstore.version import STEPS_LEVEL
 
-# A run that is longer is proposed in several.
+# A longer pipeline is split into several proposals.
 RUN_REQUESTS_MAX: Final = 1024
-_ITEMS_MAX: Final = 3 * RUN_REQUESTS_MAX  # there may be MULTI and EXEC around each of these
+_ITEMS_MAX: Final = 3 * RUN_REQUESTS_MAX  # each command may be wrapped in MULTI and EXEC
 RUN_BYTES_MAX: Final = 4 * 1024 * 1024
-# At most this many reads and short calls in a row go along with writes. If there are more, they are answered by
-# themselves.
+# The most consecutive reads and short local commands that are grouped with writes. More run
+# separately.
 BETWEEN_MAX: Final = 10
-# The same for all that is no script, between two of these: the log takes it faster than their process.
+# The most other commands between two scripts: the log executes them faster than the script worker.
 BESIDE_SCRIPTS_MAX: Final = 50
 
 _WAYS: Final[Sequence[Way]] = ("write", "read", "script")
 _AROUND: Final = {name: registry.COMMANDS[name.decode()] for name in (b"MULTI", b"EXEC")}
-_QUIET: Final = ("read", "call")  # that change nothing, and run no script
+_QUIET: Final = ("read", "call")  # they change nothing and run no script
 
 
 def next_request(
     client: Client, items: Sequence[Item], start: int, command: Command
 ) -> tuple[Request | None, int]:
-    """The request that begins at ``start``, and where it ends. None: that one is not for the store.
+    """Return the request that starts at ``start``, and its end index. None means a local command.
 
-    ``command`` is the row of the first one, which is admitted.
+    ``spec`` belongs to the first command, which is already admitted.
     """
     first = items[start]
     assert not isinstance(first, KVError)
@@ -52,7 +52,7 @@ def next_request(
         return Request(client, [first], "wait"), start + 1
     if not (command.is_for_store or command.name == "MULTI"):
         return None, start + 1
-    if len(items) == start + 1:  # as mostly
+    if len(items) == start + 1:  # the common case
         way = _kind_of(command).way
         return Request(client, [first], way) if way else None, start + 1
     pipeline = _Pipeline(client, items[start : start + _ITEMS_MAX], command)
@@ -61,14 +61,14 @@ def next_request(
 
 
 def may_wait(command: Command, argv: Argv) -> bool:
-    """Whether an admitted request waits if there is nothing for it."""
+    """Whether an admitted command blocks when no element is available."""
     return "blocking" in command.flags and registry.wait_ms(argv) is not None
 
 
 def begun_transaction(items: Sequence[Item]) -> int:
-    """How many of the last items are MULTI and what came after it, if EXEC is yet to come.
+    """Return how many trailing items belong to a MULTI whose EXEC has not arrived.
 
-    0 also if these are more, or longer, than what is carried out at once.
+    Returns 0 if they exceed the size of one request.
     """
     size_bytes = 0
     for count, item in enumerate(islice(reversed(items), RUN_REQUESTS_MAX), 1):
@@ -83,28 +83,28 @@ def begun_transaction(items: Sequence[Item]) -> int:
 
 
 class _Kind(NamedTuple):
-    """What there is to know of a request, or of a transaction, before it goes with others."""
+    """The properties of a command or transaction that decide what it can be grouped with."""
 
-    way: Way | None  # None: it is carried out by itself
-    is_long: bool  # it only reads, but may take too long to stand between others
-    stays_apart: bool  # it can't be in one job with scripts
+    way: Way | None  # None: it runs alone
+    is_long: bool  # a read that may be too slow to sit between other commands
+    stays_apart: bool  # it can't share a script request with scripts
 
 
-@cache  # there are a few hundred rows
+@cache  # there are only a few hundred specs
 def _kind_of(command: Command) -> _Kind:
     flags, name = command.flags, command.name
     way = next((way for way in _WAYS if way in flags), "call" if "short" in flags else None)
-    # Scripts would have to wait for all names if DBSIZE were beside them.
+    # Next to scripts, DBSIZE would make the worker fetch all key names.
     is_long = way == "read" and ("fast" not in flags or name == "DBSIZE")
-    # Their process knows no sessions. And messages would come after those of later scripts.
+    # The worker knows no sessions, and published messages would follow those of later scripts.
     return _Kind(way, is_long, name == "SESSION" or "primary" in flags)
 
 
 class _Pipeline:
-    """The requests with which ``items`` begin, as far as they can be done together."""
+    """Builds one request from the longest prefix of ``items`` that can execute together."""
 
     def __init__(self, client: Client, items: Sequence[Item], first: Command) -> None:
-        """``first`` is the row of the first one."""
+        """``first`` is the spec of the first item."""
         self._client = client
         self._items = items
         self._may_all = client.may_all
@@ -114,34 +114,34 @@ class _Pipeline:
         self._check = allowed if self._may_join and level >= registry.COMMANDS_LEVEL else admit
         self._may_transact = _may_transact(client)
         self._cuts = client.service.blocked_clients.pipeline(client.database)
-        self._row: Command | KVError = first  # that of the next one
-        self._count = 0  # of the items that were taken
-        self._requests_left = RUN_REQUESTS_MAX  # that may still be taken
+        self._row: Command | KVError = first
+        self._count = 0  # items consumed so far
+        self._requests_left = RUN_REQUESTS_MAX  # until REQUEST_COMMANDS_MAX
         self._size_bytes = 0
-        # Transactions, and the requests between them, each with its way.
+        # Transactions, and the commands between them with their kinds.
         self._parts: list[WholeTransaction | tuple[Sequence[Argv], Sequence[Way]]] = []
-        # What came after the last transaction.
+        # The commands since the last transaction.
         self._run: list[Argv] = []
         self._ways: list[Way] = []
-        self._only: Way | None = None  # all of them go this way, and are no scripts
-        self._sure = 0  # so many of these go along: up to the last one that is no read and no call
-        self._has_long = False  # not all after that are short
+        self._only: Way | None = None  # the kind that all commands share, unless they are scripts
+        self._sure = 0  # commands included for certain: up to the last write or script
+        self._has_long = False  # a slow read was consumed
         self._has_script = self._stays_apart = False
-        self._beside = 0  # how many requests have come since the last script
+        self._beside = 0  # commands since the last script
 
     def request(self, *, is_last: bool) -> Request | None:
-        """What is done first. None: a transaction that is not as simple as that.
+        """Return the first request, or None for a transaction that must be queued command by command.
 
-        ``is_last``: nothing is known to come after these items.
+        ``is_last`` means that no input is known to follow these items.
         """
         while self._take_next():
             if self._count < len(self._items):
                 self._row = self._admit(self._count)
         is_end = is_last and self._count == len(self._items)
-        if not (self._parts or self._sure):  # only reads, and maybe calls behind them
+        if not (self._parts or self._sure):  # only reads, possibly followed by local commands
             self._sure = (*self._ways, "call").index("call")
         elif is_end and not self._has_long and "call" not in self._ways[self._sure :]:
-            self._sure = len(self._run)  # no round of their own is needed for anything else
+            self._sure = len(self._run)  # include trailing reads, which saves them a round trip
         self._end_run()
         members = [
             each if isinstance(each, Request) else self._member(*each) for each in self._parts
@@ -151,21 +151,22 @@ class _Pipeline:
         return members[0] if members else None
 
     def _member(self, run: Sequence[Argv], ways: Sequence[Way]) -> Request:
-        """Requests between transactions. Reads and calls go along only within ``Mixed``."""
+        """Build the request for the commands between transactions. Mixed kinds need a ``MixedPipeline``."""
         only_reads = self._only == "read" or len(self._parts) == 1
         is_run = len({*ways}) == 1 and (ways[0] not in _QUIET or only_reads)
         return Request(self._client, run, ways[0]) if is_run else Mixed(self._client, run, ways)
 
     def _end_run(self) -> None:
-        """No more requests go along before the next transaction."""
+        """End the current sequence of commands, before a transaction or at the end."""
         if self._sure:
             self._parts.append((self._run[: self._sure], self._ways[: self._sure]))
         self._run, self._ways, self._sure = [], [], 0
 
     def _take_next(self) -> bool:
-        """Take the next request, or transaction. False: it is carried out by itself, or there is none.
+        """Consume the next command or transaction. Returns False if there is none or it must run
+        separately.
 
-        Others, who wait, may get something between two requests. Then the second one does not go along.
+        If a blocked client may be served between two commands, the request ends before the second.
         """
         is_full = self._requests_left <= 0 or self._size_bytes >= RUN_BYTES_MAX
         if is_full or self._count == len(self._items):
@@ -189,16 +190,16 @@ class _Pipeline:
         return True
 
     def _admit(self, at: int) -> Command | KVError:
-        """The row of an item. Who may do all may always say MULTI and EXEC, which are many."""
+        """Admit one item. MULTI and EXEC are frequent, so unrestricted clients skip their check."""
         item = self._items[at]
         if self._may_all and type(item) is list and len(item) == 1 and item[0] in _AROUND:
             return _AROUND[item[0]]
         return self._check(self._client, item)
 
     def _take_transaction(self) -> bool:
-        """Take MULTI, requests for the store alone, and EXEC. False: it is not as simple as that.
+        """Consume MULTI ... EXEC if it holds only store commands.
 
-        Then each is queued when its turn comes: ``multi.py``.
+        Otherwise return False, and ``multi.py`` queues the commands one by one.
         """
         if not (self._may_transact and self._may_join):
             return False
@@ -222,7 +223,7 @@ class _Pipeline:
             kind = _kind_of(row)
             is_long |= kind.is_long
             stays_apart |= kind.stays_apart
-            is_cut |= self._cuts.is_cut_before(item)  # which notes each of them
+            is_cut |= self._cuts.is_cut_before(item)  # it must see every command
         else:
             return False
         if not words:
@@ -239,7 +240,7 @@ class _Pipeline:
         return True
 
     def _fits(self, kind: _Kind, count: int) -> bool:
-        """Whether so many requests can be done together with those before."""
+        """Whether ``count`` more commands can execute together with those consumed so far."""
         if kind.way == self._only or not self._count:
             return True
         between = len(self._run) - self._sure
@@ -252,7 +253,6 @@ class _Pipeline:
         return is_near or not (self._has_script or kind.way == "script")
 
     def _note(self, kind: _Kind, count: int, size_bytes: int) -> None:
-        """So many requests were taken."""
         if not self._count and kind.way != "script":
             self._only = kind.way
         elif kind.way != self._only:
@@ -268,11 +268,11 @@ class _Pipeline:
 
 
 def _may_join(client: Client) -> bool:
-    """Whether requests that go different ways may be done together.
+    """Whether commands of different kinds may share a request.
 
-    Not if they go to a secondary's own state, or pushes have their place among the replies, or the client keeps
-    what it reads, or writes have to wait, or a member runs a version before 0.6.0. And while memory is used up, each
-    request needs to know what those before it have freed.
+    Not for READONLY clients, clients that get pushes or have tracking on, during CLIENT PAUSE, or
+    while a member is older than 0.6.0. Nor while memory is full: each command must then see what
+    earlier ones have freed.
     """
     service = client.service
     is_quiet = client.outbox is None and client.cache is None and not service.pause.is_on
@@ -282,8 +282,9 @@ def _may_join(client: Client) -> bool:
 
 
 def _may_transact(client: Client) -> bool:
-    """Whether its transactions can be carried out without being queued first."""
-    # A MULTI within another is an error. And where the client is not served, the first request says who leads.
+    """Whether the client's transactions can execute without being queued first."""
+    # A nested MULTI is an error. And a node that does not serve the client must redirect at the
+    # first command.
     is_free = not client.watched.versions and client.queue is None
     is_here = client.service.node.is_leader or client.is_served
     return client.language == "resp" and is_free and is_here

@@ -1,4 +1,4 @@
-"""The bytes of replies, in the language of the client that gets them."""
+"""Reply encoding in each client's protocol: RESP or plain text."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ from kvstore.service.client import Client
 from kvstore.state.migration import StoppedError
 from kvstore.state.store import Result
 
-# Replies that are never large. Most are of these types, so they are asked first.
+# Reply types that are never large. They are the most common, so they are checked first.
 _SMALL: Final = frozenset({SimpleString, int, type(None)})
-# Held while a large line is made, which takes several times its size for a moment.
+# Held while encoding a large plain-text reply, which briefly needs several times its size.
 _LARGE_LINE: Final = threading.Lock()
 
 
 class LoadingError(NoPrimaryError):
-    """The same for Redis clients that have not asked for a cluster's map.
+    """NoPrimaryError as LOADING, for Redis clients that have not requested the cluster's slot map.
 
-    Programs such as Celery's workers end at CLUSTERDOWN, and try again after this.
+    Applications such as Celery workers exit on CLUSTERDOWN, but retry on LOADING.
     """
 
     resp_code = resp.LOADING
 
 
 def as_told(client: Client, error: KVError) -> KVError:
-    """The error for clients that could make nothing of MOVED or CLUSTERDOWN, if this is one."""
+    """Replace MOVED or CLUSTERDOWN with LOADING if the client is not cluster-aware."""
     if type(error) not in (NoPrimaryError, NotPrimaryError, StoppedError):
         return error
     if client.knows_map or client.is_readonly or not client.may_be_served:
@@ -47,7 +47,7 @@ def as_told(client: Client, error: KVError) -> KVError:
 
 
 def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes:
-    """The reply to this request. Without words (``[]``) it is in no form of its own."""
+    """Encode the reply to a command. An empty ``argv`` selects no command-specific format."""
     if isinstance(reply, KVError):
         reply = as_told(client, reply)
     if client.language == "lines":
@@ -57,7 +57,7 @@ def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes
 
 
 def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Iterator[Encoded]:
-    """The bytes of the reply to each of these requests."""
+    """Yield the encoded reply to each command."""
     for argv, (reply, revision) in answered:
         if type(reply) in _SMALL or reply_size_bytes(reply) <= REPLIES_BYTES_MAX:
             yield encode(client, argv, reply, revision)

@@ -1,7 +1,7 @@
-"""What is carried out together for one client: the unit of work on every road.
+"""``Request``: the commands of one client that execute together, on either request path.
 
-Whoever receives words lets ``pipeline.py`` make requests of them, has those done (``operations.py``), and sends the
-replies.
+``pipeline.py`` builds requests from received commands, ``operations.py`` executes them, and the
+caller sends the replies.
 """
 
 from __future__ import annotations
@@ -22,48 +22,48 @@ from kvstore.state.migration import StoppedError
 from kvstore.state.store import Result
 from kvstore.state.transactions import Queued, Watched, encode_exec
 
-# Where a request goes: to the log, to the store, to the process that runs scripts, or first to those who wait.
-# A call is not for the store.
+# Where a request goes: to the log, the store, the script worker, or the wait queues. A "call" is a
+# local command, which does not touch the store.
 Way = Literal["write", "read", "script", "wait", "call"]
 
 _CHANGING: Final = ("write", "script")
-_REFUSALS: Final = (MovedAwayError, StoppedError)  # of any write, while the keys move elsewhere
+_REFUSALS: Final = (MovedAwayError, StoppedError)  # reject any write during or after a migration
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 _QUEUED: Final = SimpleString("QUEUED")
-# In the place of a result: this request is yet to be done, by a thread that may wait. As a reply it is long,
-# so that nobody else tries to send it.
+# A placeholder result: the client thread has yet to run this command. It counts as a large reply,
+# so that no other thread tries to send it.
 NOT_DONE: Final[Result] = Later(lambda: None), 0
 
 
 class Source(Protocol):
-    """Whoever has sent requests for which no thread waits. Any thread calls these, so they must not wait."""
+    """The connection that receives a batched request's results. Called on any thread; must not block."""
 
     def reply(self, run: Sequence[Argv], results: Sequence[Result]) -> None:
-        """Send the replies. What has no result is yet to be done: see ``NOT_DONE``."""
+        """Send the replies. Commands without a result have yet to run: see ``NOT_DONE``."""
 
     def reply_plain(self, request: Request) -> None:
-        """The same for a request that ``is_plain``."""
+        """Like ``send_results``, for a request with ``is_fast_path`` set."""
 
     def take_back(self, run: Sequence[Argv]) -> None:
-        """Nothing of these was done: have them done by a thread that may wait."""
+        """Hand commands that did not run to the client's thread."""
 
 
 class Request:
-    """One or more requests of a client that are carried out as one.
+    """One or more commands of a client that execute as a unit.
 
-    ``run`` has their words. Plain SETs and GETs stay in columns (``PlainRun``), so that a pipeline costs
-    no more than one request here.
+    ``argvs`` holds their arguments. Fast-path SETs and GETs stay in columnar form, so a whole
+    pipeline costs no more here than one command.
     """
 
     __slots__ = (
         *("client", "database", "delivery", "error", "results", "run", "size", "source"),
         *("is_plain", "strings", "was_shown", "way"),
     )
-    watched: Watched = MappingProxyType({})  # keys that must not have changed since these versions
-    reads_count = calls_count = 0  # that stand between writes
-    frame: Sequence[Argv] = ()  # what the client has sent around these
-    members: Sequence[Request] = ()  # see ``Together``
+    watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
+    reads_count = calls_count = 0  # reads and local commands between the writes
+    frame: Sequence[Argv] = ()  # the MULTI and EXEC around the commands, if any
+    members: Sequence[Request] = ()  # see ``RequestGroup``
 
     def __init__(
         self, client: Client, run: Sequence[Argv], way: Way, source: Source | None = None
@@ -71,89 +71,92 @@ class Request:
         self.client = client
         self.run = run
         self.way = way
-        self.source = source  # gets the results, if no thread waits for them
+        self.source = source  # receives the results if no thread waits for them
         self.database = client.database
-        self.size = len(run)  # how many commands of the log it is, and results it gets
-        self.results: Sequence[Result] = ()  # of the first ones; the others are yet to be done
-        self.error: KVError | None = None  # why nothing was done
-        self.is_plain = False  # whether it is in columns, and all have ended without an error
-        # What such GETs have found. They have no ``results``.
+        self.size = len(run)  # the number of log commands, and of results
+        self.results: Sequence[
+            Result
+        ] = ()  # for a prefix of the commands; the rest have yet to run
+        self.error: KVError | None = None  # set if the whole request failed
+        self.is_plain = False  # it is columnar, and every command succeeded
+        # The values that fast-path GETs found. They have no ``results``.
         self.strings: Sequence[bytes | None] = ()
-        self.was_shown = False  # to clients that monitor
-        self.delivery: Delivery | None = None  # of an element for which it has waited
+        self.was_shown = False  # already sent to MONITOR clients
+        self.delivery: Delivery | None = None  # the element that a blocking pop received
 
     def commands(self) -> list[Write]:
-        """Each with its database, as the log and the scripts' process take it."""
+        """Return each command with its envelope, as the log and the script worker expect."""
         return self.client.service.proposals.enveloped(self.run, self.database)
 
     @property
     def steps(self) -> Sequence[int]:
-        """How many of these are done whole each time, if scripts are among them: see ``Job``."""
+        """The number of commands in each atomic step of a script request: see ``ScriptRequest``."""
         return [1] * len(self.run)
 
     def for_log(self) -> list[Write]:
-        """The same, where what is done as a whole is one command."""
-        assert self.way != "read", "a read that stands in the log by itself would end all nodes"
+        """Return the commands to propose. A transaction becomes a single command."""
+        assert self.way != "read", "a bare read in the log would crash all nodes"
         return self.commands()
 
     def for_store(self) -> Sequence[Argv]:
-        """The same, if they only read: those need no log."""
+        """Return the commands of a read-only request, which bypass the log."""
         return self.run if self.client.language != "lines" else [*map(_with_version, self.run)]
 
     def take(self, results: Sequence[Result]) -> None:
-        """These have come from the log or the store."""
+        """Store the results from the log or the store."""
         self.results = results
 
     def take_replies(self, replies: Sequence[Reply] | None) -> None:
-        """These have come from the scripts, for the first steps. None: a watched key has changed."""
+        """Store the script worker's replies to the first steps. None means that a watched key changed."""
         assert replies is not None
         self.results = [(reply, 0) for reply in replies]
 
     def fail_step(self, step: int, error: KVError) -> None:
-        """Nothing was done, because of this one. Without it the others can be."""
+        """Fail one step. Nothing took effect, and the other steps can run again without it."""
         self.results = [*repeat(NOT_DONE, step), (error, 0)]
 
     def fail_scripts(self, error: KVError) -> None:
-        """Nothing was done, because no scripts can run."""
+        """Fail the scripts because none can run. Nothing took effect."""
         self.error = error
 
     def asked(self) -> Iterable[tuple[Command, Argv]]:
-        """Each of these with its row."""
         return ((registry.lookup(argv), argv) for argv in self.run)
 
     def parts(self) -> Iterable[tuple[int, Argv]]:
-        """Each of these with the number of its database."""
         return zip(repeat(self.database), self.run)
 
     def sent(self) -> Sequence[Argv]:
-        """The requests as the client has sent them."""
+        """Return the commands as the client sent them."""
         return self.run
 
     def refused(self) -> Sequence[Argv]:
-        """Those of them that an error is about."""
+        """Return the sent commands that ``error`` applies to."""
         return self.run
 
     def replies(self) -> Sequence[Result]:
-        """The answers to the first of those."""
+        """Return the replies to a prefix of ``sent_commands``."""
         return self.results if self.error is None else [(self.error, 0)] * len(self.run)
 
     def used(self) -> Iterable[tuple[int, Sequence[Argv]]]:
-        """What was done that uses keys, by database. Scripts tell theirs themselves."""
+        """Yield the executed commands that count as key access, by database. Scripts report their own."""
         if self.way != "script":
-            is_whole = len(self.results) == len(self.run)  # so that columns stay columns
+            is_whole = len(self.results) == len(
+                self.run
+            )  # avoid slicing, which would lose the columnar form
             done = self.run if is_whole else self.run[: len(self.results)]
             yield self.database, done if self.client.touches else _touching(done)
 
 
 class Mixed(Request):
-    """Requests that go different ways, one after the other, as ``ways`` says for each.
+    """A sequence of commands of different kinds.
 
-    Without scripts they stand in the log, where the reads see what they would see alone. If each write had to be
-    applied before the next request is looked at, a pipeline that has SET and GET in turn would take as long as its
-    requests one by one. With scripts all of them are one job. Calls are done when their turn to be answered comes.
+    Without scripts, the reads go into the log with the writes, and see what they would see alone.
+    Otherwise each write would have to be applied before the next command, and a pipeline of
+    alternating SET and GET would be as slow as no pipeline. With scripts, all commands form one
+    script request. Local commands run when their reply is due.
 
-    If the outcome of the writes is unknown, the reads fail with the same error. A read that ran afterwards could
-    see a write that follows it in the pipeline.
+    If the outcome of the writes is unknown, the reads fail with the same error: a read that ran
+    afterwards could see a write that follows it in the pipeline.
     """
 
     __slots__ = ("_groups", "_ways", "calls_count", "reads_count")
@@ -191,7 +194,7 @@ class Mixed(Request):
                 yield [(reply, 0) for reply in found]
             elif isinstance(found, KVError) and not found.definite:
                 yield [(found, 0)] * len(group)
-            else:  # it is not for the log, or has no result there
+            else:  # a local command, or a read without a result
                 yield [NOT_DONE] * len(group)
 
     def commands(self) -> list[Write]:
@@ -236,9 +239,9 @@ class Mixed(Request):
 
 
 class Together(Request):
-    """Transactions, and what a client has sent between them.
+    """Pipelined transactions and the commands between them.
 
-    Without scripts they share a proposal. With scripts all of them are one job.
+    Without scripts they share a proposal. With scripts they form one script request.
     """
 
     __slots__ = ("members",)
@@ -285,7 +288,7 @@ class Together(Request):
             step -= len(member.steps)
 
     def fail_scripts(self, error: KVError) -> None:
-        for member in self.members:  # the others are yet to be done
+        for member in self.members:  # members without scripts have yet to run
             if member.way == "script":
                 member.fail_scripts(error)
 
@@ -311,9 +314,9 @@ class Together(Request):
 
 
 class Transaction(Request):
-    """What a client has queued for the store. It is done as a whole, as one command.
+    """The store commands queued by MULTI. They execute atomically, as one log command.
 
-    A single write is one already, so it needs no EXEC around it in the log.
+    A single write is already atomic, so it needs no EXEC wrapper in the log.
     """
 
     __slots__ = ("_is_single", "has_changed", "queued", "watched")
@@ -331,7 +334,7 @@ class Transaction(Request):
         self.watched = watched
         self._is_single = way == "write" and len(queued) == 1 and not watched
         self.size = 1
-        self.has_changed = False  # a watched key, so that nothing was done
+        self.has_changed = False  # a watched key changed, so nothing ran
 
     def commands(self) -> list[Write]:
         return [each.write for each in self.queued]
@@ -384,18 +387,18 @@ class Transaction(Request):
 
 
 class WholeTransaction(Transaction):
-    """One that has come in one piece, from MULTI to EXEC."""
+    """A transaction that arrived complete, from MULTI to EXEC."""
 
     __slots__ = ("_words",)
     frame: Sequence[Argv] = (_MULTI, _EXEC)
 
     def __init__(self, client: Client, queued: Sequence[Queued], words: Sequence[Argv]) -> None:
-        """``words`` are the requests as the client has sent them."""
+        """``sent_argvs`` are the queued commands as the client sent them."""
         super().__init__(client, queued, {})
         self._words = words
 
     def sent(self) -> Sequence[Argv]:
-        # Not ``run``, where their sessions are missing: without these they could be done twice.
+        # Not ``argvs``, which lacks the SESSION wrappers that prevent duplicate execution.
         return [_MULTI, *self._words, _EXEC]
 
     def refused(self) -> Sequence[Argv]:
@@ -403,22 +406,22 @@ class WholeTransaction(Transaction):
 
     def replies(self) -> Sequence[Result]:
         if not (self.results or self.error):
-            return ()  # it is yet to be done, by a thread that may wait
+            return ()  # the client thread has yet to run it
         reply = self.error or [each for each, _ in self.results]
         return [(OK, 0), *[(_QUEUED, 0)] * len(self.run), (reply, 0)]
 
 
 def _touching(run: Iterable[Argv]) -> Sequence[Argv]:
-    """What counts as a use of keys after CLIENT NO-TOUCH."""
+    """Return the commands that still count as key access after CLIENT NO-TOUCH."""
     return [argv for argv in run if registry.lookup(argv).name == "TOUCH"]
 
 
 def _with_version(argv: Argv) -> Argv:
-    """A read of a client that speaks lines, where the reply to GET tells the version too."""
+    """Rewrite GET as GETS, because the plain-text reply to GET includes the version."""
     return [b"GETS", *argv[1:]] if argv[0].upper() == b"GET" else argv
 
 
 def _result_of(replies: Iterator[Reply]) -> Result:
-    """The next one, if there is any: a job may end early."""
+    """Return the next reply as a result, or NOT_DONE if the script request ended early."""
     reply = next(replies, NOT_DONE)
     return NOT_DONE if reply is NOT_DONE else (reply, 0)

@@ -1,10 +1,11 @@
-"""How a thread that may wait has a client's requests carried out: with patience.
+"""Runs requests on a thread that may block, retrying while there is no primary.
 
-Rule 1: a definite error is given only for a write that was not proposed (promise G4).
-Rule 2: while no primary is known, a request is held for a moment instead of refused. So a failover
-is a pause, not an error.
+Rule 1: a write gets a definite error only if it was not proposed (promise G4).
+Rule 2: while no primary is known, a request is held briefly instead of refused. So a failover is a
+pause, not an error.
 
-What is done is in ``operations.py``. Here the thread sleeps between its halves, and tries again.
+The operations are in ``operations.py``. Here the thread sleeps between their two halves, and
+retries.
 """
 
 from __future__ import annotations
@@ -40,42 +41,42 @@ from raft.requests.pending import Pending
 
 HOLD_S: Final = 1.5
 STOP_LOOK_S: Final = 0.02
-# Of a request that may wait. ``raft-loop`` sees to all of its keys, and must not take long: with a million
-# keys, a primary was taken for dead.
+# The most arguments of a blocking command. The event loop handles each of its keys and must not
+# stall: with a million keys, a primary was presumed dead.
 WAIT_WORDS_MAX: Final = 10_000
 
 
 class ReplicatedState:
-    """The way of one client's requests to the state that all nodes share."""
+    """Runs one client's requests against the replicated store, waiting and retrying as needed."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._service = client.service
         self._node = client.service.node
         self._machine = client.service.machine
-        self._held_until_s: float | None = None  # while there is no primary
-        # Why one of the present requests, which was held for so long, was refused.
+        self._held_until_s: float | None = None  # the deadline for a primary to appear
+        # The error of a command in this pipeline that timed out. Later commands get it too.
         self._refusal: KVError | None = None
-        # For whom the present requests are checked, and what the machine knew before that.
+        # The user, ACL index and ACL revision from just before the current request was admitted.
         self._user: User | None = None
         self._basis = self._rights = 0
 
     def begin(self) -> None:
-        """Other requests have come. Each pipeline is held once.
+        """Reset the timeout for a new pipeline.
 
-        The last requests that this node hears from a client are one pipeline, however they arrive.
+        A closing client's last commands count as one pipeline, however they arrive.
         """
         if self._refusal is None or not self._client.is_ending:
             self._held_until_s = self._refusal = None
 
     def begin_check(self) -> None:
-        """It is about to be checked whether the client may do what it asks."""
+        """Record the user and the ACL version just before admission."""
         machine = self._machine
         self._basis, self._rights = machine.users_index, machine.told_users
         self._user = self._client.user
 
     def carry_out(self, request: Request, *, blind: bool = False) -> None:
-        """Have a request done that does not wait for an element. It gets its results, or an error."""
+        """Execute a non-blocking request, and set its results or its error."""
         began_s = time.monotonic()
         if request.way == "read":
             error = self.look_up(request)
@@ -87,17 +88,17 @@ class ReplicatedState:
         if request.error is None:
             accounting.ended(self._service, [request], began_s, self._client.last_write_index)
 
-    # ---- Patience ----
+    # ---- Retries ----
 
     def hold(self, attempt: Callable[[], object], *, needs_primary: bool = True) -> KVError | None:
-        """Run ``attempt``; again while another node leads, or none, for up to HOLD_S. Returns its error.
+        """Call ``attempt``, retrying for up to PRIMARY_WAIT_S on leadership errors. Returns its error.
 
-        The time counts for all requests that came together: a pipeline of a thousand runs is held
-        only once. When one was refused, so are those behind it, even if there is a primary by then:
-        what a client has sent in order is done in order.
+        The timeout covers a whole pipeline, so a thousand requests wait only once. After one is
+        refused, so are the rest, even if a primary has appeared: a client's commands execute in
+        order.
 
-        What does not always need a primary is attempted all the same: a SELECT that is left out would
-        send the writes after it to another database.
+        Commands that may not need a primary are still attempted: skipping a SELECT would send later
+        writes to the wrong database.
         """
         while True:
             has_waited = (self._held_until_s or math.inf) < time.monotonic()
@@ -113,7 +114,7 @@ class ReplicatedState:
                     self._refusal = refusal if self._client.is_ending else None
                     return refusal
                 if isinstance(error, AskAgainError):
-                    continue  # it has waited, and there is a primary now
+                    continue  # the attempt waited, and there is a primary now
                 if self._held_until_s is None:
                     self._held_until_s = time.monotonic() + HOLD_S
                 left_s = self._held_until_s - time.monotonic()
@@ -129,18 +130,18 @@ class ReplicatedState:
                 return None
 
     def _is_final(self, error: RaftError) -> bool:
-        """Whether another attempt here would be of no use to this client."""
+        """Whether retrying on this node is useless for this client."""
         client = self._client
         if client.is_served:
-            # It may have asked another node by now.
+            # The client may have retried on another node by now.
             return client.link.has_left() or self._node.driver.stopping
         return isinstance(error, NotLeaderError) and not client.may_be_served
 
     def await_level(self, needed: int) -> KVError | None:
-        """Why the members have not agreed on this level yet; None if they have."""
+        """Return an error if the cluster level is below ``needed``, even after catching up."""
         if self._machine.store.agreement.level >= needed:
             return None
-        # This node has just started, and may only not have applied that yet.
+        # A node that has just started may not have applied the level yet.
         if error := self.hold(self._service.proposals.catch_up):
             return error
         level = self._machine.store.agreement.level
@@ -154,7 +155,7 @@ class ReplicatedState:
         done: list[Pending] = []
 
         def propose() -> None:
-            # Made anew for each attempt: the time may be known only once there is a primary.
+            # Built again for each attempt: the timestamp may be known only once there is a primary.
             gate = self._service.scripts.gate
             if gate.is_closed:
                 gate.wait()
@@ -171,7 +172,7 @@ class ReplicatedState:
                 return error
             if operations.written([request], done[-1]):
                 break
-            # There are no writes for a moment. Mostly this node knows for how long.
+            # Writes are briefly stopped. Usually this node knows for how long.
             if not self._service.pause.holds_up(writes=True, wait_s=STOP_LOOK_S):
                 time.sleep(STOP_LOOK_S)
         last = self._client.last_write_index = done[-1].last
@@ -195,9 +196,9 @@ class ReplicatedState:
                 self._basis = self._machine.users_index
 
     def clock_for(self, request: Request) -> list[bytes]:
-        """The entry that has to go before a request to tell where the members' clocks have moved to.
+        """Return the clock-offset entry that must precede the request, if any.
 
-        Only a write that says at what Unix time a key expires needs that.
+        Only a write with an absolute (Unix time) expiry needs one.
         """
         if not any(map(registry.names_unix_time, request.run)):
             return []
@@ -207,11 +208,11 @@ class ReplicatedState:
 
     @property
     def reads_stale(self) -> bool:
-        """Whether a secondary shows this client what it has, without asking the primary."""
+        """Whether a secondary answers this client from local state, without a read barrier."""
         return self._client.is_readonly and self._service.settings.replica_reads == "stale"
 
     def look_up(self, request: Request) -> KVError | None:
-        """Read the store for the first of these requests, at least one. Returns why that was not possible."""
+        """Execute at least the first command of a read request. Returns the error, if any."""
         if any("sorted" in command.flags for command, _ in islice(request.asked(), 1)):
             self._machine.sort_keys(request.database)
         is_stale = self.reads_stale and not self._node.is_leader
@@ -227,7 +228,7 @@ class ReplicatedState:
                     return barrier
                 request.take([(barrier, 0)])
                 return None
-            # By the log's own time, whatever has expired is gone for good.
+            # With time 0, only keys that the log has expired count as gone, which is permanent.
             known_ms = barrier.cluster_ms if barrier else 0
             now_ms = 0 if has_expired else known_ms or self._service.node.cluster_clock.now_ms()
             why_not = operations.read(
@@ -246,7 +247,7 @@ class ReplicatedState:
         done: list[Pending] = []
 
         def wait() -> None:
-            # A node that has just started may learn meanwhile that it answers this client.
+            # A node that has just started may learn meanwhile that it can serve this client.
             may_follow = self._client.is_readonly or self._client.is_served
             done.append(self._node.read_barrier(may_follow=may_follow, needs_stamp=needs_stamp))
 
@@ -263,14 +264,14 @@ class ReplicatedState:
 
         return self.hold(run)
 
-    # ---- Requests that wait for an element ----
+    # ---- Blocking commands ----
 
     def wait(self, request: Request, on_read: Callable[[], None]) -> None:
-        """Have it done as soon as there is something for it. The client may leave before."""
+        """Run a blocking command until it is served, times out, or the client disconnects."""
         client = self._client
         (argv,) = request.run
         if len(argv) > WAIT_WORDS_MAX:
-            text = f"a request that may wait can have {WAIT_WORDS_MAX} words at most"
+            text = f"a blocking command can have {WAIT_WORDS_MAX} arguments at most"
             request.error = TooLargeError(text)
             return
         may_follow = client.is_readonly and "read" in registry.lookup(argv).flags
@@ -289,6 +290,6 @@ class ReplicatedState:
             client.is_leaving = True
 
     def _check_served(self) -> None:
-        """Raises a RaftError if this node can't do what the client wants."""
+        """Raise a RaftError if this node can't serve the client."""
         if not self._client.is_served:
             self._node.check_leading()

@@ -1,8 +1,8 @@
-"""The socket file of ``--unix-socket``, for clients on the node's own host.
+"""The listener for ``--unix-socket``.
 
-Rule: a file is removed only if it is a socket on which nobody listens, or this process' own.
+Rule: a file is removed only if it is a socket that nobody listens on, or this process's own.
 
-Thread ``accept-local``. The ``TCPServer`` gives these clients their places among all others.
+Runs on the thread ``accept-local``. Its clients share the connection slots of the ``TCPServer``.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from raft.transport.sockets import LISTEN_BACKLOG, AddressError
 
 
 class SocketTakenError(AddressError):
-    """Another process listens there. It may be about to end."""
+    """Another process listens on the socket path. It may be about to exit."""
 
 
 class UnixSocket(socketserver.UnixStreamServer):
-    """Clients that connect before it accepts wait for that."""
+    """Accepts clients on a Unix socket. Those that connect early wait in the backlog."""
 
     def __init__(self, path: Path, port: Port) -> None:
-        """Listen there. Raises AddressError."""
+        """Listen on ``path``. Raises AddressError."""
         listening = listen_at(path)
         super().__init__(str(path), socketserver.BaseRequestHandler, bind_and_activate=False)
         self.socket.close()
@@ -43,32 +43,32 @@ class UnixSocket(socketserver.UnixStreamServer):
         return sock, (self.server_address, 0)
 
     def process_request(self, request: object, client_address: object) -> None:
-        """Let it have one of the places."""
+        """Hand the connection to the TCP server, which assigns its slot."""
         self._port.process_request(request, client_address)
 
     def remove_file(self) -> None:
-        """Remove the file, unless it is another process' by now. The socket has to be open.
+        """Remove the socket file, unless another process has replaced it. The socket must be open.
 
-        A file that comes later may have the number of one that is gone, but not while that is open.
+        A later file can reuse an inode number, but not while the old file is open.
         """
         with suppress(OSError):
             if os.path.samestat(self._path.lstat(), self._file):
                 self._path.unlink()
 
     def server_close(self) -> None:
-        """Take no more clients."""
+        """Remove the socket file and stop listening."""
         self.remove_file()
         super().server_close()
 
 
 def listen_at(path: Path) -> socket.socket:
-    """A socket that listens at this path. Raises AddressError."""
+    """Return a Unix socket that listens on ``path``. Raises AddressError."""
     directory = None
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         directory = os.open(path.parent, os.O_RDONLY)
-        # Two nodes that start together may both find an old file, and one would remove the other's new
-        # one.
+        # Otherwise two nodes starting together could both find a stale file, and one would remove
+        # the other's new socket.
         fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
         _remove_old(path)
         sock.bind(str(path))
@@ -91,7 +91,7 @@ def listen_at(path: Path) -> socket.socket:
 
 
 def _remove_old(path: Path) -> None:
-    """Remove what a killed process has left. Raises AddressError if anything else is there."""
+    """Remove a socket file left by a killed process. Raises AddressError if anything else is there."""
     try:
         is_socket = stat.S_ISSOCK(path.lstat().st_mode)
     except FileNotFoundError:
@@ -105,6 +105,6 @@ def _remove_old(path: Path) -> None:
         except ConnectionRefusedError:
             path.unlink()
             return
-        except BlockingIOError:  # more wait there than it accepts
+        except BlockingIOError:  # the listener's backlog is full
             pass
     raise SocketTakenError(f"can't listen on {path}: another process does")

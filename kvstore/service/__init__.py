@@ -1,1 +1,1 @@
-"""Commands about connections, the server, the cluster, users."""
+"""The state and services that all connections of a node share."""

@@ -1,14 +1,15 @@
-"""The nodes tell each other which keys their clients use, several times a second.
+"""Gossip of key access (LRU/LFU) between nodes, several times a second.
 
-So OBJECT says the same everywhere, and the primary, which alone chooses what is evicted, knows of reads at other
-nodes.
+It makes OBJECT agree on all nodes, and lets the primary, which alone chooses what to evict, see
+reads on other nodes.
 
-A notice has a kind, whether its sender counts uses, and two columns. It may be lost with a broken link. Then all
-that is known is told again, a part at a time. So a node that has just started learns it too.
+A message has a kind, a flag for whether the sender counts accesses (LFU), and two columns. A broken
+link may lose it. Everything known is then resent in chunks, which also informs a node that has just
+started.
 
-    NEW    marks of keys that were used just now, and how often if uses are counted
-    KNOWN  marks, and the time or number that belongs to each: see ``KeyUses``
-    SINCE  the time since which all of it is known, and points of ``RevisionTimes``, each with its time
+    NEW    fingerprints of keys accessed just now, with counts under LFU
+    KNOWN  fingerprints, each with its access time or count
+    SINCE  the time since which the data is complete, and the points of ``RevisionTimes``
 """
 
 from __future__ import annotations
@@ -25,29 +26,29 @@ from kvstore.version import KEY_USES_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-USES: Final = b"USES"  # the first word of such a notice
+USES: Final = b"USES"  # the app message's type
 _NEW, _KNOWN, _SINCE = b"N", b"K", b"S"
-_TOGETHER_MAX: Final = 5000  # so that heartbeats between them are not late
+_TOGETHER_MAX: Final = 5000  # so that heartbeats are not delayed
 _COUNT_MAX: Final = 255  # a byte
 
 
 class UseNotices:
-    """What this node says to others, and hears from them."""
+    """Sends this node's key accesses to its peers, and merges theirs."""
 
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
         self._machine = machine
-        self._gaps: Mapping[MemberId, int] = {}  # as the node has counted them
-        self._untold: Sequence[int] | None = None  # marks to tell again; None: all was told
+        self._gaps: Mapping[MemberId, int] = {}  # the node's counts of possible message losses
+        self._untold: Sequence[int] | None = None  # fingerprints; None: nothing to resend
 
     def look(self) -> None:
-        """Tell what is new. Called several times a second, by one thread."""
+        """Broadcast new key accesses. Called several times a second, by one thread."""
         uses, store, clock = self._machine.uses, self._machine.store, self._node.cluster_clock
         if not clock.is_sure:
             return
         used = uses.settle(clock.now_ms(), store.revision, len(store))
         if store.agreement.level < KEY_USES_LEVEL:
-            uses.forget()  # older nodes tell nothing, and would end at such a notice
+            uses.forget()  # older nodes send none, and would crash on this message
             return
         gaps = self._node.peers.notice_gaps
         if not gaps:
@@ -74,12 +75,12 @@ class UseNotices:
 
     def _tell(self, uses: KeyUses, kind: bytes, one: bytes, other: bytes) -> None:
         head = kind + b"%d" % uses.counts
-        # An older program that is started here by mistake has to live to say so.
+        # An older version started here by mistake must survive long enough to report that.
         notice = encode_payload(0, [USES, head + one, other])
         self._node.peers.tell_others(notice, level=KEY_USES_LEVEL)
 
     def hear(self, one: bytes, other: bytes) -> None:
-        """Another node has told this."""
+        """Merge a peer's key access message."""
         uses, kind, counts, one = self._machine.uses, one[:1], one[1:2], one[2:]
         if kind == _NEW:
             value = 1 if uses.counts else self._node.cluster_clock.now_ms()
@@ -88,7 +89,7 @@ class UseNotices:
                 used.update(zip(used, other, strict=True))
             uses.hear(used)
         elif counts != b"%d" % uses.counts:
-            return  # its policy is another one, so it knows nothing that would help here
+            return  # the peer has another eviction policy, so its data is useless here
         elif kind == _KNOWN:
             uses.learn(_unpacked("I", one), _unpacked("Q", other))
         elif kind == _SINCE:

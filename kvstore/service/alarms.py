@@ -1,4 +1,4 @@
-"""What is wrong at this node, in words for people. Raft knows of other troubles."""
+"""Alarms: human-readable problems of this node. Raft reports its own separately."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ from typing import Final
 
 log = logging.getLogger(__name__)
 
-ANOTHER_CLUSTER: Final = "another cluster"  # the trouble that also stops writes to an empty one
+ANOTHER_CLUSTER: Final = "another cluster"  # this alarm also blocks writes to an empty cluster
 
 
 class Troubles:
-    """A text for each subject; "" says that nothing is wrong. Any thread."""
+    """The current alarm text for each subject, or "" for none. Any thread."""
 
     def __init__(self) -> None:
         self._texts: dict[str, str] = {}
 
     def note(self, about: str, text: str, level: int = logging.WARNING) -> None:
-        """Let STATUS and the log say what is wrong; "" says that it is over."""
+        """Raise an alarm in STATUS and the log. An empty text clears it."""
         if text and text != self._texts.get(about):
             log.log(level, "%s", text)
         self._texts[about] = text
 
     def about(self, subject: str) -> str:
-        """What is wrong with it."""
+        """Return the subject's alarm, or ""."""
         return self._texts.get(subject, "")
 
     def texts(self) -> list[str]:
-        """All of them."""
+        """Return the texts of all subjects, including cleared (empty) ones."""
         return list(self._texts.values())

@@ -1,7 +1,7 @@
-"""The value of ``client-output-buffer-limit``: a limit for each class of clients.
+"""Parsing and formatting of ``client-output-buffer-limit``.
 
-Only the class ``pubsub`` has an effect. Replies to normal clients and the stream for replicas have bounds
-of their own, so their limits are only stored, for programs that read them again.
+Only the ``pubsub`` class has an effect. Normal clients and Redis replicas have separate bounds, so
+their limits are only stored, for applications that read them back.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ DEFAULT_LIMITS: Final[BufferLimits] = {
 
 
 def parse_limits(text: bytes) -> BufferLimits:
-    """The limits in a text such as ``pubsub 64mb 16mb 60``. Raises ValueError in Redis' words."""
+    """Parse a value such as ``pubsub 64mb 16mb 60``. Raises ValueError with Redis' error text."""
     words = text.split()
     if len(words) % 4:
         raise ValueError("Wrong number of arguments in buffer limit configuration.")
@@ -46,7 +46,7 @@ def parse_limits(text: bytes) -> BufferLimits:
 
 
 def show_limits(limits: BufferLimits) -> str:
-    """The limits as CONFIG GET shows them."""
+    """Format the limits for CONFIG GET."""
     return " ".join(
         f"{name} {limit.hard_bytes} {limit.soft_bytes} {limit.soft_s}"
         for name, limit in limits.items()

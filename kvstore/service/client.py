@@ -1,4 +1,4 @@
-"""``Client``: one for each connection."""
+"""``Client``: the per-connection state that commands see."""
 
 from __future__ import annotations
 
@@ -27,112 +27,114 @@ from kvstore.state.transactions import CommandQueue
 
 
 class LastRequest:
-    """What a client has asked last, for people and for a change of the primary."""
+    """A client's most recent command, for CLIENT LIST and for detecting failovers."""
 
     def __init__(self, at_s: float) -> None:
-        self.command = ""  # as CONFIG|GET
+        self.command = ""  # for example CONFIG|GET
         self.at_s = at_s
-        self.leader_changes = 0  # that the node had seen
+        self.leader_changes = 0  # the node's count when the command arrived
 
 
 class Replication:
-    """What a client has said with REPLCONF, and what has become of it."""
+    """A client's REPLCONF options, and its replica state after SYNC or PSYNC."""
 
     def __init__(self) -> None:
-        self.port = 0  # where it says that it listens
-        self.wants_only_file = False  # it will ask for a whole copy, and not for what follows
-        self.rdb_filter: RdbFilter | None = None  # all that the copy is to hold
-        self.dialect = Dialect.REDIS_7_0  # of RDB files that it is known to read
-        self.replica: Replica | None = None  # it is one
+        self.port = 0  # REPLCONF listening-port
+        self.wants_only_file = False  # it wants a full sync without the command stream
+        self.rdb_filter: RdbFilter | None = None  # limits what the RDB file holds
+        self.dialect = Dialect.REDIS_7_0  # the RDB format that it is known to read
+        self.replica: Replica | None = None  # set once it is a Redis replica
 
 
 class Client:
-    """One connected client as its commands see it: who it is, and what it has chosen."""
+    """A connected client: its identity, options and transaction state."""
 
     def __init__(self, service: Service, sock: socket.socket, address: str) -> None:
         self.service = service
         self.id = service.client_ids.next()
         self.link = Link(sock, address, service.node.loop)
-        # The user that it is; None: it has yet to prove one. See ``kvstore/access/access_control.py``.
+        # None until authenticated. See ``kvstore/access/access_control.py``.
         self.user: User | None = None
         self.began_s = time.monotonic()
-        self.language: Language | None = None  # None: it has not said anything yet
+        self.language: Language | None = None  # RESP or plain text; None before the first request
         self.name = b""
         self.protocol = 2  # the version of RESP
-        self.knows_map = False  # it has asked CLUSTER, as Cluster clients do
-        self.is_readonly = False  # it said READONLY: a secondary may answer its reads
-        self.touches = True  # what it reads is in use; False: it has said CLIENT NO-TOUCH
-        self.database = 0  # that it has selected
-        self.queue: CommandQueue | None = None  # what it has said since MULTI
+        self.knows_map = False  # it has sent CLUSTER, as cluster clients do
+        self.is_readonly = False  # READONLY: a secondary may answer its reads
+        self.touches = True  # its reads count as key access; False after CLIENT NO-TOUCH
+        self.database = 0  # set by SELECT
+        self.queue: CommandQueue | None = None  # the commands queued since MULTI
         self.watched = WatchedKeys()  # for its next EXEC
-        self.is_leaving = False  # it said QUIT: nothing after that is answered
-        self.is_ending = False  # this node has heard the last of it, and answers that
+        self.is_leaving = False  # as after QUIT: later commands are not answered
+        self.is_ending = False  # the node has stopped reading, and answers what it has received
         self.last_write_index = 0  # in the log, for WAIT
         self.async_write = (
             0,
             0,
-        )  # index and term of its last write that was answered before the commit
+        )  # index and term of its last write that was acknowledged before the commit
         self.is_in_exec = False  # its queued commands are being executed
-        self.muted: float = 0  # how many replies it does not want
+        self.muted: float = 0  # CLIENT REPLY SKIP or OFF
         self.last = LastRequest(self.began_s)
-        self.blocked_by = ""  # "PAUSE" or "WAIT", as long as its request waits for that
-        self.unblocked_with = ""  # "TIMEOUT" or "ERROR": CLIENT UNBLOCK has ended its WAIT
-        self.blocked: BlockedClient | None = None  # its request waits for an element
-        self.watcher: Watcher | None = None  # it hears of changes: it has said FOLLOW
+        self.blocked_by = ""  # "PAUSE" or "WAIT", while blocked on that
+        self.unblocked_with = ""  # "TIMEOUT" or "ERROR": CLIENT UNBLOCK ended its WAIT
+        self.blocked: BlockedClient | None = None  # set during a blocking command
+        self.watcher: Watcher | None = None  # set by FOLLOW
         self.unread = UnreadElements(self.link, service.deliveries)
         self.replication = Replication()
-        # Both hold requests that it has sent and that are not done yet.
+        # Both buffer received requests that have not run yet.
         self.parser: Parser | None = None
         self.replies_to: TwoWaySocket | None = None
-        # Opened when it may get pushes. Then everything is sent through it.
+        # Opened when the client may get pushes. All output then goes through it.
         self.outbox: Outbox | None = None
-        self.takes_pushes = False  # at any time, so that no reply may go past the outbox
-        self.await_pushes: Callable[[], None] = lambda: None  # makes that so, from any thread
+        self.takes_pushes = False  # at any time, so no reply may bypass the output buffer
+        self.await_pushes: Callable[[], None] = lambda: (
+            None
+        )  # asks its thread to set that up; any thread
         self.cache: Cache | None = (
-            None  # it keeps what it reads: see ``kvstore/feeds/tracking/tracker.py``
+            None  # its CLIENT TRACKING state: see ``kvstore/feeds/tracking/tracker.py``
         )
 
     @property
     def may_all(self) -> bool:
-        """Whether its requests need no look at the user's rules."""
+        """Whether its commands need no ACL check."""
         user = self.user  # another thread may change it meanwhile
         return user is not None and user.may_all
 
     def may_read(self, key: bytes) -> bool:
-        """Whether it may see what this key of any database holds."""
+        """Whether the ACL lets it read this key, in any database."""
         user = self.user  # another thread may change it meanwhile
         return user is not None and (user.may_all or user.may_follow(key))
 
     @property
     def is_served(self) -> bool:
-        """Whether this node answers it, whoever leads. In lines, only the primary does."""
+        """Whether this node serves it even as a secondary. Plain-text clients need the primary."""
         return self.language != "lines" and self.service.serves_all
 
     @property
     def may_be_served(self) -> bool:
-        """The same, or this node has yet to learn whether it does."""
+        """Like ``is_served_by_any_node``, but also true while a starting node does not know yet."""
         return self.is_served or (self.language != "lines" and self.service.is_starting)
 
     @property
     def is_blocked(self) -> bool:
-        """Whether its request waits for something else than its turn."""
+        """Whether it is in a blocking command, WAIT or CLIENT PAUSE."""
         return bool(self.blocked_by or self.blocked)
 
     def note_blocked(self) -> None:
-        """Whether it is blocked has changed: INFO counts those who are, and can't look at all clients."""
+        """Update ``Service.blocked``, which lets INFO count blocked clients without a scan."""
         if self.is_blocked:
             self.service.blocked[self.id] = self
         else:
             self.service.blocked.pop(self.id, None)
 
     def unwatch(self) -> None:
-        """It watches no key any more."""
+        """Unwatch all keys."""
         if self.watched.versions:
             self.service.machine.unwatch(self.watched)
             self.watched = WatchedKeys()
 
     def reset(self) -> None:
-        """Forget what it has chosen, and who it is."""
+        """Reset the client's options and login, for RESET."""
         self.stop_listening()  # while its messages are still in the old protocol
         self.name = b""
         self.protocol = 2
@@ -145,18 +147,18 @@ class Client:
         self.service.access.log_in_as_default(self)
 
     def open_outbox(self) -> None:
-        """From now on the client may get pushes. All earlier replies have to be sent."""
+        """Prepare for push messages. All earlier replies must have been sent."""
         if self.outbox is None:
             self.outbox = Outbox(
                 self.link.sock, self.service.replies, _pubsub_limit(self), address=self.link.address
             )
 
     def settle_outbox(self) -> None:
-        """When all replies are sent: keep an outbox only if there may be pushes."""
+        """Open or drop the output buffer, depending on whether pushes may come. All replies must be sent."""
         tracking = self.service.feeds.tracking
         if self.outbox is None and not tracking.is_target(self):
             return
-        with tracking.lock:  # nobody begins to tell it something meanwhile
+        with tracking.lock:  # so that no invalidation is redirected to it meanwhile
             self.takes_pushes = self.is_listening or tracking.is_target(self)
             if self.takes_pushes:
                 self.open_outbox()
@@ -166,16 +168,16 @@ class Client:
 
     @property
     def is_subscribed(self) -> bool:
-        """Whether it listens to any channel or pattern."""
+        """Whether it subscribes to any channel or pattern."""
         return self.service.feeds.pubsub.is_listening(self)
 
     @property
     def is_listening(self) -> bool:
-        """Whether it gets messages that answer no request, and may come at any time."""
+        """Whether it receives unsolicited messages: pub/sub, MONITOR or FOLLOW."""
         return self.is_subscribed or self in self.service.feeds.monitors or self.watcher is not None
 
     def listening_requests(self) -> list[Argv]:
-        """The requests that would make it hear all that it hears."""
+        """Return the commands that would recreate all its subscriptions."""
         others: list[Argv] = [[b"MONITOR"]] if self in self.service.feeds.monitors else []
         if self.replication.replica is not None:
             others.append([b"SYNC"])
@@ -184,7 +186,7 @@ class Client:
         return others + self.service.feeds.pubsub.requests_of(self)
 
     def stop_listening(self) -> None:
-        """It gets no pushes any more."""
+        """Cancel all subscriptions, MONITOR, tracking and FOLLOW."""
         self.service.feeds.pubsub.leave(self)
         self.service.feeds.monitors.discard(self)
         self.service.feeds.tracking.stop(self)
@@ -193,37 +195,37 @@ class Client:
             self.watcher = None
 
     def show(self, requests: Iterable[Argv]) -> None:
-        """Let the clients that monitor this node see what this one has done."""
+        """Send this client's commands to the node's MONITOR clients."""
         if self.service.feeds.monitors:
             self.service.feeds.monitors.tell(requests, self.database, self.link.source)
 
     def push(self, message: bytes) -> None:
-        """Send a message that answers no request, without waiting."""
+        """Queue a push message without blocking."""
         assert self.outbox is not None
         self.outbox.push(message)
 
     def note_write(self, index: int) -> None:
-        """Its last request has brought this entry of the log; 0: none."""
+        """Record the log index of its latest write. 0 means that it wrote nothing."""
         self.last_write_index = index or self.last_write_index
 
     def end_wait(self) -> None:
-        """Its request waits for no element any more. It was not idle meanwhile."""
+        """Mark the blocking command as finished. Time spent blocked does not count as idle."""
         self.blocked, self.last.at_s = None, time.monotonic()
         self.note_blocked()
 
     @property
     def has_given_up(self) -> bool:
-        """Whether it has left after a request that had to wait for another primary.
+        """Whether it disconnected while its request waited for a new primary.
 
-        It may have sent the same request to another node, so here it must not be done any more.
+        It may have resent the request to another node, so this node must not execute it.
         """
         changes = self.service.node.driver.leader_changes
         return self.last.leader_changes != changes and self.is_served and self.link.has_left()
 
     def describe(self, request: Argv = ()) -> str:
-        """Its row in CLIENT LIST, in Redis' fields. Those about Redis' own buffers are 0.
+        """Return its line in CLIENT LIST. Fields about Redis' internal buffers are 0.
 
-        ``request`` is what it asks now.
+        ``request`` is its current command.
         """
         now_s, pubsub, queue, link = (
             time.monotonic(),
@@ -248,7 +250,7 @@ class Client:
         channels, patterns, shard_channels = (
             pubsub.count(self, kind) for kind in (Kind.CHANNEL, Kind.PATTERN, Kind.SHARD)
         )
-        # One long text: a list may have tens of thousands of them.
+        # A single f-string, for speed: a list may have tens of thousands of lines.
         return (
             f"id={self.id} addr={link.address} laddr={link.own_address} fd={link.sock.fileno()} "
             f"name={self.name.decode()} age={int(now_s - self.began_s)} "
@@ -264,7 +266,7 @@ class Client:
 
 
 def _pubsub_limit(client: Client) -> Callable[[], BufferLimit | None]:
-    """Returns the limit for subscribers while the client is one."""
+    """Return a function that gives the pub/sub buffer limit while the client is subscribed."""
     # Weak, or the client and its outbox would keep each other alive after the connection has ended.
     reference = weakref.ref(client)
 

@@ -1,6 +1,6 @@
-"""CLIENT PAUSE: which clients wait.
+"""CLIENT PAUSE.
 
-Only requests of clients wait. Elections, replication, and what other nodes ask go on.
+Only client requests wait. Elections, replication and peer requests continue.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ import time
 
 
 class Pause:
-    """The pause of a node, if there is one."""
+    """A node's CLIENT PAUSE state."""
 
     def __init__(self) -> None:
-        # Read without the lock: while there is no pause, a request pays next to nothing.
+        # Read without the lock, so requests pay almost nothing when there is no pause.
         self.is_on = False
         self._only_writes = False
         self._until_s = 0.0
-        self._changed = threading.Condition()  # notified at the end
+        self._changed = threading.Condition()  # notified when the pause ends
 
     def begin(self, duration_s: float, *, only_writes: bool) -> None:
-        """If there is a pause already, the longer time and the stricter kind count."""
+        """Start a pause. If one is active, the later end and the stricter mode win."""
         with self._changed:
             now_s = time.monotonic()
             until_s = now_s + duration_s
@@ -31,23 +31,22 @@ class Pause:
             self._only_writes, self._until_s, self.is_on = only_writes, until_s, True
 
     def end(self) -> None:
-        """Let all go on."""
+        """End the pause and wake all paused clients."""
         with self._changed:
             self.is_on = False
             self._changed.notify_all()
 
     @property
     def stops_writes(self) -> bool:
-        """Whether writes have to wait now."""
         return self.is_on and self.holds_up(writes=True, wait_s=0.0)
 
     @property
     def stops_all(self) -> bool:
-        """Whether reads have to wait too."""
+        """Whether reads are paused too."""
         return self.is_on and self.holds_up(writes=False, wait_s=0.0)
 
     def holds_up(self, *, writes: bool, wait_s: float) -> bool:
-        """Whether a request has to wait; if so, it has done that for up to ``wait_s``."""
+        """Return whether the pause applies to a request. If so, wait up to ``wait_s`` first."""
         with self._changed:
             left_s = self._until_s - time.monotonic()
             self.is_on &= left_s > 0

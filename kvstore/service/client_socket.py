@@ -1,4 +1,4 @@
-"""``Link``: the connection to a client, and what it says about it. From any thread."""
+"""``ClientSocket``: a client's address and connection status. Any thread."""
 
 from __future__ import annotations
 
@@ -16,83 +16,82 @@ from raft.transport.tls import TlsSocket
 
 
 class Link:
-    """Where a client comes from, and whether it is still there."""
+    """A client's socket: where it comes from, and whether it is still connected."""
 
     def __init__(self, sock: socket.socket, address: str, loop: Loop) -> None:
         self.sock = sock
         self.address = address
-        # Whether it has shown one, which was checked: the TLS settings may ask for it.
+        # Whether the client presented a verified certificate, which the TLS settings may require.
         self.has_certificate = isinstance(sock, TlsSocket) and sock.has_certificate
         self._loop = loop
 
-    # ---- Where it comes from ----
+    # ---- Address ----
 
     @property
     def host(self) -> str:
-        """Its own, without the port."""
+        """The client's host, without the port."""
         return self.address.rpartition(":")[0]
 
     @cached_property
     def is_local(self) -> bool:
-        """Whether it comes through the file of ``--unix-socket``."""
+        """Whether the client connected through ``--unix-socket``."""
         return self.sock.family == socket.AF_UNIX
 
     @property
     def source(self) -> str:
-        """Its address as MONITOR shows it."""
+        """The address as MONITOR shows it."""
         return f"unix:{self.host}" if self.is_local else self.address
 
     @cached_property
     def own_address(self) -> str:
-        """The address of this node that it has reached."""
+        """The address of this node that the client connected to."""
         if self.is_local:
             return self.address
         try:
             host, port = self.sock.getsockname()[:2]
             return str(Address(host, port))
-        except (OSError, ValueError):  # it is gone, or no client of the network
+        except (OSError, ValueError):  # disconnected, or not a network client
             return ""
 
     @cached_property
     def is_stranger(self) -> bool:
-        """Whether it comes from another host, without a certificate."""
+        """Whether the client is on another host and has no certificate."""
         if self.has_certificate or self.is_local:
             return False
         try:
             there, here = self.sock.getpeername()[0], self.sock.getsockname()[0]
-        except OSError:  # it is gone
+        except OSError:  # disconnected
             return True
         return there != here and not is_loopback(there)
 
-    # ---- Whether it is still there ----
+    # ---- Connection status ----
 
     def cut_off(self) -> None:
-        """End the connection."""
         cut(self.sock)
 
     def rest(self, duration_s: float) -> bool:
-        """Let the client wait for this time. False: its connection has ended meanwhile."""
+        """Sleep for ``duration_s``. Returns False if the connection ends meanwhile."""
         return lasts(self.sock, duration_s)
 
     def is_gone(self) -> bool:
-        """Whether it will send no more, even if what it has sent is not read yet.
+        """Whether no more input will arrive, even if some is still unread.
 
-        Also if this node hears it no more, because it stops.
+        Also true if this node has stopped reading because it is shutting down.
         """
         return sends_no_more(self.sock)
 
     def has_left(self) -> bool:
-        """Whether it has closed its side of the connection, or all of it."""
+        """Whether the client has closed or half-closed the connection."""
         return has_closed(self.sock)
 
     def has_arrived(self) -> bool:
-        """Whether all that was sent has come to its host."""
+        """Whether the client's host has acknowledged everything sent."""
         return has_arrived(self.sock)
 
     def when_gone(self, call: Callable[[], None]) -> None:
-        """Have ``raft-loop`` make this call as soon as it will send no more, until ``forget_end``.
+        """Have the event loop call ``call`` once no more input will arrive, until ``unwatch_disconnect``.
 
-        Nobody else may register its connection meanwhile.
+        Nothing else may register the socket meanwhile.
         """
 
         def tell() -> None:
@@ -102,5 +101,4 @@ class Link:
         self._loop.register(self.sock.fileno(), tell, events=ENDS)
 
     def forget_end(self) -> None:
-        """Make no such call any more."""
         self._loop.unregister(self.sock.fileno())

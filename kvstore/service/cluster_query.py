@@ -1,12 +1,15 @@
-"""Questions to all nodes, each of which answers for itself alone.
+"""Cluster queries: scatter-gather requests that every node answers for itself.
 
-A client may be connected to any node, and takes the cluster for one server. What only a single node knows, such as
-its clients, is therefore asked of all. A question travels as a notice on the links between the nodes. The client's
-thread waits for the answers. At the other nodes the thread ``for-other-nodes`` gives them.
+A client may connect to any node and treats the cluster as one server. So node-local facts, such as
+the list of clients, are gathered from all nodes. A query travels as an app message over the peer
+links. The client's thread waits for the answers, which the thread ``for-other-nodes`` produces on
+each peer.
 
-Rule 1: whoever answers asks nobody. Each node has one thread for answers, so two that ask each other would wait.
-Rule 2: the node that was asked by a client has checked the client's rights. Users are the same at all nodes.
-Rule 3: a question whose time is over is not answered. Nobody waits for that, and a KILL must not come late.
+Rule 1: a query handler never sends a query. Each node has one thread for answers, so two nodes
+could deadlock.
+Rule 2: the originating node has checked the client's permissions. The ACL is the same on all nodes.
+Rule 3: an expired query is not executed. Nobody is waiting for it, and a KILL must not take effect
+late.
 """
 
 from __future__ import annotations
@@ -34,28 +37,28 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-ASK: Final = b"ASK"  # the first words of such notices
+ASK: Final = b"ASK"  # the app message types
 TELL: Final = b"TELL"
-_NONE_YET: Final = -1  # in place of numbers of pieces, in such a sign
-_ANSWERED: Final = b"OK"  # stands before the words of an answer, of which there may be none
-LIMIT_S: Final = 1.0  # for an answer, and for each further piece of it
-SIGN_S: Final = 0.2  # between signs that an answer will come
-SLOW_BYTES_S: Final = 1 << 20  # a long question gets as much time as this speed needs
-PIECE_BYTES: Final = 64 << 10  # Raft's messages pass between two pieces
-WAITING_MAX: Final = 1000  # questions that a node keeps until it answers; more are dropped
+_NONE_YET: Final = -1  # the chunk index and count of a keepalive
+_ANSWERED: Final = b"OK"  # prefixes an answer's values, which may be empty
+LIMIT_S: Final = 1.0  # for an answer, and for each further chunk
+SIGN_S: Final = 0.2  # while a slow answer is being produced
+SLOW_BYTES_S: Final = 1 << 20  # a long query's timeout allows for this transfer rate
+PIECE_BYTES: Final = 64 << 10  # Raft messages can pass between chunks
+WAITING_MAX: Final = 1000  # queued queries per node; more are dropped
 
 _QUESTIONS: Final[dict[bytes, Question]] = {}
 
 
 class Question:
-    """What a node can be asked. It stands beside the command that asks it."""
+    """A type of cluster query. Each is defined next to the command that uses it."""
 
     def __init__(
         self, name: str, answer: Callable[[Service, Argv], Iterable[bytes]], *, reads: bool = False
     ) -> None:
-        """``answer`` is for one node alone. If it takes long, it has to yield its words one by one.
+        """``answer`` computes one node's answer. If it is slow, it must yield its values one by one.
 
-        Those that only read are answered once for all who wait.
+        With ``reads``, identical queued queries share one answer.
         """
         self.name = name.encode()
         self.answer = answer
@@ -65,54 +68,54 @@ class Question:
 
 
 class Answers(NamedTuple):
-    """What the nodes have said."""
+    """The nodes' answers to a cluster query."""
 
     found: Sequence[Sequence[bytes]]  # this node's first
     missing: Sequence[str]  # the nodes that have not answered
 
     @property
     def total(self) -> int:
-        """The sum, if each says a number."""
+        """The sum of the answers, if each is a number."""
         return sum(int(words[0]) for words in self.found)
 
 
 def unknown_at(names: Iterable[str]) -> OutcomeUnknownError:
-    """The error if nobody has what a client looks for, and these nodes have not answered."""
+    """Return the error for a search that found nothing while these nodes did not answer."""
     return OutcomeUnknownError(
         f"{', '.join(sorted(names))} did not answer, and may have what you look for"
     )
 
 
 class _Piece(NamedTuple):
-    """A part of a question or an answer, as a notice has it."""
+    """One app message of a query or an answer."""
 
     sender: MemberId
-    number: bytes  # of the question, at the node that asks
-    until_ms: int  # when its time is over, in cluster time
+    number: bytes  # the query's id on the originating node
+    until_ms: int  # the query's deadline, in cluster time
     part: int
     parts: int
     data: bytes
 
     def encode(self, kind: bytes) -> bytes:
-        """The whole notice."""
+        """Encode the chunk as an app message of this type."""
         numbers = (b"%d" % each for each in (self.until_ms, self.part, self.parts))
         return _encoded([kind, self.sender.encode(), self.number, *numbers, self.data])
 
     @classmethod
     def decode(cls, words: Argv) -> _Piece:
-        """The inverse, without the kind."""
+        """Decode a chunk from an app message's arguments, without the type."""
         sender, number, until_ms, part, parts, data = words
         return cls(sender.decode(), number, int(until_ms), int(part), int(parts), data)
 
 
 class _Pieces:
-    """Puts one text together. If a piece was lost, nothing comes of the others."""
+    """Reassembles one payload from its chunks. If a chunk is lost, it never completes."""
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
 
     def add(self, piece: _Piece) -> bytes | None:
-        """The text, if this was the last piece."""
+        """Add a chunk. Returns the payload once it is complete."""
         if piece.part == len(self._parts):
             self._parts.append(piece.data)
         return b"".join(self._parts) if len(self._parts) == piece.parts else None
@@ -120,45 +123,45 @@ class _Pieces:
 
 @dataclass
 class _Asked:
-    """A question of this node's client."""
+    """A local client's query that awaits answers."""
 
     number: bytes
-    patience_s: float  # until the first answer, or the first piece of it
-    others: dict[MemberId, str]  # those that have not answered, and their names
-    awaited: set[MemberId] = field(default_factory=set)  # those of them that are worth a wait
+    patience_s: float  # for the first chunk of an answer
+    others: dict[MemberId, str]  # the names of the members that have not answered
+    awaited: set[MemberId] = field(default_factory=set)  # those of them that the query reached
     pieces: SimpleQueue[_Piece] = field(default_factory=SimpleQueue)
 
 
 class AllNodes:
-    """Asks the other nodes, and answers them."""
+    """Sends cluster queries to the peers, and answers theirs."""
 
     def __init__(self, service: Service, node: RaftNode) -> None:
         self._service = service
         self._node = node
-        # Others may yet answer what an earlier process of this node has asked.
+        # Random, because peers may still answer queries of this node's previous process.
         self._numbers = itertools.count(secrets.randbits(48))
         self._asked: dict[bytes, _Asked] = {}
-        # They did not answer in time, and were not heard since: nobody waits for them.
+        # Members that timed out and have not answered since. Queries don't wait for them.
         self._silent: set[MemberId] = set()
-        # Questions of which not all has come. They belong to the thread that hears the others.
+        # Partly received queries. Owned by the event loop.
         self._coming: dict[tuple[MemberId, bytes], tuple[int, _Pieces]] = {}
         self._questions: SimpleQueue[tuple[_Piece, bytes] | None] = SimpleQueue()  # None: the end
         self._thread = threading.Thread(target=self._run, name="for-other-nodes", daemon=True)
 
     def start(self) -> None:
-        """Answer from now on."""
+        """Start answering queries."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Answer nobody any more."""
+        """Stop answering queries."""
         self._questions.put(None)
 
     # ---- A client's thread ----
 
     def ask(self, question: Question, *words: bytes, own: Sequence[bytes] | None = None) -> Answers:
-        """What all nodes answer. ``own`` is this node's answer, if the caller knows it.
+        """Gather the answers of all nodes. ``own`` is this node's answer, if the caller has it.
 
-        Raises the KVError of this node, and then asks no other.
+        A KVError on this node is raised before any peer is queried.
         """
         found = [[*question.answer(self._service, words)] if own is None else own]
         asked = self._begin(question, words)
@@ -166,9 +169,9 @@ class AllNodes:
         return Answers(found, [*asked.others.values()])
 
     def find(self, question: Question, *words: bytes) -> int:
-        """Have the one node do it that can. Returns what that one says, or 0.
+        """Run a query that at most one node can satisfy. Returns that node's count, or 0.
 
-        Raises OutcomeUnknownError if it may be a node that has not answered.
+        Raises OutcomeUnknownError if that node may be one that did not answer.
         """
         if count := int(next(iter(question.answer(self._service, words)))):
             return count
@@ -181,7 +184,9 @@ class AllNodes:
         return 0
 
     def _begin(self, question: Question, words: Argv) -> _Asked:
-        assert threading.current_thread() is not self._thread, "whoever answers asks nobody"
+        assert threading.current_thread() is not self._thread, (
+            "a query handler must not send queries"
+        )
         text = _encoded([question.name, *words])
         patience_s = LIMIT_S + len(text) / SLOW_BYTES_S
         asked = _Asked(b"%d" % next(self._numbers), patience_s, self._node.peers.others())
@@ -193,7 +198,7 @@ class AllNodes:
         return asked
 
     def _answers(self, asked: _Asked) -> Iterator[Sequence[bytes]]:
-        """The answers of the others, as they come. Afterwards ``asked.others`` are those without one."""
+        """Yield the peers' answers as they arrive. ``pending.others`` is left with those that gave none."""
         pieces = {each: _Pieces() for each in asked.awaited}
         until_s = time.monotonic() + asked.patience_s
         try:
@@ -203,7 +208,7 @@ class AllNodes:
                 except Empty:
                     late = asked.awaited - self._silent
                     names = ",".join(sorted(asked.others[each] for each in late))
-                    log.warning("no answer to a client's question nodes=%s", names)
+                    log.warning("cluster query timed out nodes=%s", names)
                     self._silent |= late
                     break
                 until_s = time.monotonic() + LIMIT_S
@@ -220,7 +225,7 @@ class AllNodes:
     # ---- Thread raft-loop ----
 
     def hear_question(self, *words: bytes) -> None:
-        """Another node asks."""
+        """Handle a chunk of a peer's query. Continues in ``_answer_queries`` on for-other-nodes."""
         piece = _Piece.decode(words)
         place = piece.sender, piece.number
         if piece.part == 0 and piece.parts > 1:
@@ -235,7 +240,7 @@ class AllNodes:
                 self._questions.put((piece, text))
 
     def hear_answer(self, *words: bytes) -> None:
-        """Another node answers."""
+        """Pass a chunk of a peer's answer to the waiting client thread."""
         piece = _Piece.decode(words)
         self._silent.discard(piece.sender)
         asked = self._asked.get(piece.number)
@@ -251,10 +256,13 @@ class AllNodes:
                 if (question := self._questions.get()) is None:
                     return
                 questions.append(question)
-            shared: dict[bytes, bytes] = {}  # answers are newer than all who wait for them now
+            shared: dict[
+                bytes, bytes
+            ] = {}  # safe to share: computed after all these queries arrived
             for piece, text in questions:
                 now_ms = self._node.cluster_clock.now_ms()
-                # An empty answer says that this node is back, or does not know such a question.
+                # An empty answer shows that this node is alive, but the query expired or is
+                # unknown.
                 answer = b""
                 if now_ms <= piece.until_ms:
                     answer = shared.get(text) or self._answer(piece, text, shared)
@@ -268,10 +276,10 @@ class AllNodes:
                 return b""
             found = [*self._with_signs(piece, question.answer(self._service, words))]
         except KVError as error:
-            log.warning("no answer to a question of another node: %s", error)
+            log.warning("cluster query from a peer was refused: %s", error)
             return b""
         except Exception:
-            log.exception("a question of another node has failed")
+            log.exception("cluster query from a peer failed")
             return b""
         answer = zlib.compress(_encoded([_ANSWERED, *found]), 1)
         if question.reads:
@@ -279,7 +287,7 @@ class AllNodes:
         return answer
 
     def _with_signs(self, asked: _Piece, words: Iterable[bytes]) -> Iterator[bytes]:
-        """These words. If they take long, the node that waits hears meanwhile that they will come."""
+        """Yield ``args``, sending keepalives to the originating node while they are slow to come."""
         me = self._node.identity.member_id
         sign = _Piece(me, asked.number, asked.until_ms, _NONE_YET, _NONE_YET, b"").encode(TELL)
         told_s = time.monotonic()
@@ -292,7 +300,7 @@ class AllNodes:
     # ---- Any thread ----
 
     def _send(self, to: MemberId, kind: bytes, number: bytes, until_ms: int, text: bytes) -> bool:
-        """Whether the other node can have heard all of it."""
+        """Send a payload in chunks. Returns whether all of them could be sent."""
         me, starts = self._node.identity.member_id, range(0, len(text) or 1, PIECE_BYTES)
         for part, start in enumerate(starts):
             data = text[start : start + PIECE_BYTES]

@@ -1,6 +1,6 @@
-"""What clients hear without asking each time: messages, changes of keys, and what others do.
+"""A node's push feeds: pub/sub, MONITOR, client tracking and the change feed.
 
-PUBLISH at one node reaches the listeners of all.
+PUBLISH on one node reaches the subscribers on all nodes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raft.node import RaftNode
 
 
 class Feeds:
-    """Those of a node."""
+    """Holds a node's push feeds."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class Feeds:
         find: Callable[[int], Target | None],
         recent_bytes_max: int,
     ) -> None:
-        """``find`` gives the client of this node with this id."""
+        """``find`` looks up a local client by id."""
         self._node = node
         self._machine = machine
         self.pubsub = PubSub(threading.Lock())
@@ -42,7 +42,7 @@ class Feeds:
         self.changes = ChangeFeed(machine, recent_bytes_max)
 
     def publish(self, argv: Argv) -> int:
-        """Do PUBLISH or SPUBLISH for listeners at any node; how many listen at this one."""
+        """Run PUBLISH or SPUBLISH cluster-wide. Returns the number of local receivers."""
         kind = Kind.SHARD if argv[0].upper() == b"SPUBLISH" else Kind.CHANNEL
         notice = encode_payload(0, [kind.value, *argv[1:]])
         hand_on = partial(self._node.peers.tell_others, notice)

@@ -1,6 +1,6 @@
-"""``--max-memory``: how far the data is from it, and what goes when it is reached.
+"""``--max-memory``: memory accounting and eviction.
 
-Only the primary deletes for this, by entries of the log (``kvstore/state/eviction.py``).
+Only the primary evicts, through log entries (``kvstore/state/eviction.py``).
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from kvstore.state.state_machine import StoreMachine
 from raft.node import RaftNode
 
 EVICTED_BYTES_MIN: Final = 1024 * 1024  # takes about 10 ms if the values are small
-EVICT_WAIT_S: Final = 0.05  # for the store: all clients may wait meanwhile
+EVICT_WAIT_S: Final = 0.05  # for the store lock: all clients may be waiting meanwhile
 
 
 class MemoryLimit:
-    """The limit of a node. 0 bytes are none."""
+    """A node's memory limit. 0 means no limit."""
 
     def __init__(
         self, node: RaftNode, machine: StoreMachine, has_caught_up: Callable[[], bool]
     ) -> None:
-        """``has_caught_up`` says whether this node has learnt all that there was when it started."""
+        """``has_caught_up`` reports whether the node has applied everything committed before it started."""
         self._node = node
         self._machine = machine
         self._bytes_max = 0
         self._has_caught_up = has_caught_up
-        self._taken_bytes = 0  # from other nodes, for which there is room by now
+        self._taken_bytes = 0  # forwarded write bytes that eviction has already covered
         self.evictor = Evictor("noeviction", Random(), machine.uses)
 
     def change(self, bytes_max: int, policy: MemoryPolicy) -> None:
-        """Keep to these from now on."""
+        """Set the limit and the eviction policy."""
         self._bytes_max = bytes_max
         if policy != self.evictor.policy:
             self._machine.note_uses(counts=policy.endswith("lfu"))
@@ -43,10 +43,10 @@ class MemoryLimit:
 
     @property
     def excess_bytes(self) -> int:
-        """How far the data is beyond what the limit leaves for it.
+        """The number of bytes by which the data exceeds its share of the limit.
 
-        A node that starts may yet learn from the log that CONFIG SET has raised the limit. Until it has caught
-        up, there is none: by its flag alone, it could delete keys for which there is room.
+        A starting node may yet learn from the log that CONFIG SET raised the limit. Until it has
+        caught up it reports no excess, or it could evict keys needlessly.
         """
         limit = self._bytes_max
         excess_bytes = self._machine.store.memory_bytes - data_bytes_max(limit) if limit else 0
@@ -54,18 +54,22 @@ class MemoryLimit:
 
     @property
     def used_bytes(self) -> int:
-        """What the limit counts: the data, and with a limit what stands beside it."""
+        """The memory that counts toward the limit: the data, plus the reserved overhead if a limit
+        is set.
+        """
         limit = self._bytes_max
         return self._machine.store.memory_bytes + limit - data_bytes_max(limit)
 
     @property
     def is_used_up(self) -> bool:
-        """Whether there is no room, and nothing will make any. Takes the store lock if so."""
+        """Whether the limit is exceeded and neither eviction nor expiry will help. May take the
+        store lock.
+        """
         return self.excess_bytes > 0 and not self.may_evict and not self._will_shrink()
 
     @property
     def may_evict(self) -> bool:
-        """Whether there is too much, and the policy names keys that may go."""
+        """Whether the limit is exceeded and the policy has keys to evict."""
         store = self._machine.store
         return (
             self.excess_bytes > 0
@@ -74,12 +78,12 @@ class MemoryLimit:
         )
 
     def _will_shrink(self) -> bool:
-        """Whether there is room as soon as the primary has deleted what has expired. Takes the lock.
+        """Whether deleting the expired keys will remove the excess. Takes the store lock.
 
-        Where clients use deadlines, a few expired keys are always there: that alone makes too little room.
+        With TTLs in use a few expired keys always exist, so their mere presence is not enough.
         """
         if not self._machine.lock.acquire(timeout=EVICT_WAIT_S):
-            return True  # the next writes ask again
+            return True  # the next write checks again
         try:
             excess_bytes, now_ms = self.excess_bytes, self._node.cluster_clock.now_ms()
             return self._machine.store.due_bytes(now_ms, excess_bytes) >= excess_bytes
@@ -87,19 +91,19 @@ class MemoryLimit:
             self._machine.lock.release()
 
     def with_evictions(self, writes: Sequence[Write], others_bytes: int = 0) -> Sequence[Write]:
-        """The same, and what makes room for them and others if the data has reached the limit."""
+        """Return ``writes`` plus the evictions that they and ``others_bytes`` need, if over the limit."""
         if self.excess_bytes <= 0 or not self._node.is_leader:
             return writes
         added_bytes = others_bytes + sum(len(word) for _, argv in writes for word in argv)
         if not self._machine.lock.acquire(timeout=EVICT_WAIT_S):
-            return writes  # the next ones make room
+            return writes  # later writes will evict
         try:
             return [*writes, *self._evictions(2 * added_bytes)]
         finally:
             self._machine.lock.release()
 
     def due_evictions(self) -> list[Write]:
-        """What makes room for all that other nodes have brought since the last call. They evict nothing.
+        """Return the evictions for writes forwarded since the last call, as secondaries don't evict.
 
         The caller holds the store lock.
         """
@@ -107,11 +111,11 @@ class MemoryLimit:
         return self._evictions(2 * (self._taken_bytes - before))
 
     def _evictions(self, bytes_max: int) -> list[Write]:
-        """Commands that bring the data back to the limit, or nearer; the policy may forbid all.
+        """Return commands that bring the data toward the limit, if the policy allows any.
 
         They free up to ``bytes_max``, or EVICTED_BYTES_MIN if that is more. Writers ask for twice
-        what they add: so even the fastest ones can't outrun this, and none waits for long. The
-        caller holds the store lock. While all keys move to another store, none may go here.
+        what they add, so none can outrun eviction and none waits long. Nothing is evicted during a
+        migration. The caller holds the store lock.
         """
         store = self._machine.store
         wanted_bytes = min(self.excess_bytes, max(bytes_max, EVICTED_BYTES_MIN))

@@ -1,4 +1,4 @@
-"""TIME: no node of the cluster says the same twice."""
+"""The clock behind TIME, which never returns the same value twice in a cluster."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ AHEAD_US_MAX: Final = 10_000
 
 
 class NodeTime:
-    """The moments of one node."""
+    """Generates this node's share of cluster-wide unique timestamps."""
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
@@ -29,7 +29,7 @@ class NodeTime:
         with self._lock:
             now_us = self._node.cluster_clock.unix_us()
             time_us = self._times.next(now_us, remainder, modulus)
-            # The more members, the fewer moments each has. Don't hand them out faster than they pass.
+            # More members mean fewer timestamps for each. Don't issue them faster than real time.
             if time_us > now_us + AHEAD_US_MAX:
                 time.sleep(modulus / 1e6)
             return time_us

@@ -1,4 +1,4 @@
-"""What this node writes into the log: for clients, for the cluster, and what is due by itself."""
+"""Builds and proposes this node's log entries: client writes, system keys and cron work."""
 
 from __future__ import annotations
 
@@ -35,13 +35,14 @@ from raft.requests.pending import Pending
 
 _OPEN: Final = [b"SESSION", b"OPEN"]
 SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold no more exactly
-# Libraries log in and ask CONFIG GET whenever they connect, so that must not wait for a primary that has just died.
+# Client libraries send AUTH and CONFIG GET on every connect, which must not wait for a dead
+# primary.
 NEWS_S_MAX: Final = 0.1
-DUE_S_MAX: Final = 0.01  # of work while the store is held, to see what is due
+DUE_S_MAX: Final = 0.01  # CPU time under the store lock to collect one batch of cron work
 
 
 class Proposals:
-    """Entries that this node proposes. A secondary sends them to the primary."""
+    """Proposes this node's entries. A secondary forwards them to the primary."""
 
     def __init__(
         self,
@@ -51,7 +52,7 @@ class Proposals:
         pause: Pause,
         may_follow: Callable[[], bool],
     ) -> None:
-        """``may_follow`` says whether clients may write at a secondary."""
+        """``forward_to_leader`` reports whether clients may write through a secondary."""
         self._node = node
         self._machine = machine
         self._memory = memory
@@ -60,10 +61,10 @@ class Proposals:
 
     @staticmethod
     def enveloped(run: Iterable[Argv], database: int) -> list[Write]:
-        """Checked requests about this database, as an entry of the log holds them."""
+        """Pair admitted commands with their envelopes, as a log entry holds them."""
         envelope = IN_DATABASE[database]
         return [
-            # That it is no SESSION is mostly seen at once.
+            # A cheap test rules out SESSION for most commands.
             (envelope, argv)
             if len(argv[0]) != 7 or argv[0][:1] not in b"Ss"
             else enclosed(with_id(argv), database)
@@ -80,13 +81,12 @@ class Proposals:
         basis: int | None = None,
         may_follow: bool | None = None,
     ) -> None:
-        """Have checked writes done, ``sets`` first. See ``RaftNode.propose_later``, also for errors.
+        """Propose admitted writes, ``sets`` first. See ``RaftNode.propose_later``, also for errors.
 
-        They ``may_follow`` another primary if clients may. ``basis`` is the index that was applied when
-        the client's rights were checked, if they were.
+        ``forward_to_leader`` defaults to whether secondaries serve clients. ``acl_index`` is the
+        applied index at the time of the permission check, if there was one.
 
-        More commands may stand behind them, and bring more results: if the data has reached
-        --max-memory, they make room. Takes the store lock.
+        At --max-memory, evictions are appended and produce extra results. Takes the store lock.
         """
         may_follow = self._may_follow() if may_follow is None else may_follow
         now_ms = self._stamp_ms(may_follow)
@@ -107,7 +107,7 @@ class Proposals:
         basis: int | None = None,
         may_follow: bool | None = None,
     ) -> Pending:
-        """The same, and wait until they are applied."""
+        """Like ``propose_later``, but wait until the writes are applied."""
         may_follow = self._may_follow() if may_follow is None else may_follow
         now_ms = self._stamp_ms(may_follow)
         return self._node.propose(
@@ -119,7 +119,7 @@ class Proposals:
         )
 
     def _stamp_ms(self, may_follow: bool) -> int:
-        """What time it is, for entries; 0: whoever leads has to say it. Raises as ``RaftNode.stamp_ms``."""
+        """Return the timestamp for new entries, or 0 if the leader must assign it. May raise a RaftError."""
         node = self._node
         if may_follow and not (node.is_leader and node.cluster_clock.is_sure):
             return 0
@@ -130,7 +130,7 @@ class Proposals:
     ) -> list[bytes]:
         store = self._machine.store
         level = store.agreement.level
-        if level == 1:  # the id of a session is its place in the log
+        if level == 1:  # a session's id is its log position
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
         payloads, sets_bytes = [], 0
         for group in grouped_sets(sets):
@@ -152,14 +152,14 @@ class Proposals:
         *,
         may_follow: bool | None = None,
     ) -> bool:
-        """Set a text of the cluster (``KeyValueStore.system_text``) to what ``change`` makes of it.
+        """Replace a system key's value with ``change(value)``, by compare-and-swap.
 
-        "" is no text. ``change`` is called again if another change was faster. It returns None if there
-        is nothing to do, and so this returns False. Raises NotYetKnownError before the members have
-        agreed on ``level``.
+        An empty value means that the key is absent. ``change`` is called again after a conflict. If
+        it returns None, nothing is written and the result is False. Raises NotYetKnownError below
+        cluster level ``level``.
         """
         while True:
-            self.catch_up(may_follow)  # raises who leads, if only that one may do this
+            self.catch_up(may_follow)  # raises a redirect if only the leader may do this
             with self._machine.lock:
                 store = self._machine.store
                 present = store.agreement.level
@@ -173,7 +173,7 @@ class Proposals:
                 return True
 
     def add_databases(self, wanted: int) -> None:
-        """Let there be this many databases, or more. Raises as ``change_text``."""
+        """Raise the number of databases to at least ``wanted``. Raises like ``update_system_key``."""
         if wanted > self._machine.store.databases.count:
             self.change_text(
                 *(DATABASES_AGREED, DATABASES_LEVEL),
@@ -181,7 +181,7 @@ class Proposals:
             )
 
     def commit(self, argv: Argv, may_follow: bool | None = None) -> Reply:
-        """Do one command that no client can send; returns the reply. Raises as ``RaftNode.propose``."""
+        """Commit one internal command and return its reply. Raises like ``RaftNode.propose``."""
         pending = self.propose([(PLAIN, argv)], may_follow=may_follow)
         ((reply, _),) = results_of(pending, 1)
         if isinstance(reply, KVError):
@@ -189,7 +189,7 @@ class Proposals:
         return reply
 
     def catch_up(self, may_follow: bool | None = None) -> None:
-        """Return when all is applied here that any client can have seen. Raises a RaftError."""
+        """Wait until everything that any client could have seen is applied here. Raises a RaftError."""
         try:
             self._node.wait_until_applied()
         except RaftError:
@@ -198,7 +198,7 @@ class Proposals:
             self._node.read_barrier(may_follow=True)
 
     def catch_up_soon(self) -> None:
-        """Return when all is applied here that any node has answered, or after NEWS_S_MAX."""
+        """Like ``catch_up``, but give up silently after CATCH_UP_TIMEOUT_S."""
         if not self._node.has_leader:
             return
         done = threading.Event()
@@ -207,13 +207,13 @@ class Proposals:
             done.wait(NEWS_S_MAX)
 
     def due_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
-        """The entries that are due now, lot by lot: take the next one when the last is applied.
+        """Yield the due cron entries in batches. Take the next batch once the previous one is applied.
 
-        What comes due meanwhile waits for the next call, so that there are few entries. ``due_master``
-        is asked which master is to be announced.
+        Work that becomes due meanwhile waits for the next call, which keeps entries few.
+        ``due_master`` returns the master to advertise.
         """
         began_ms = self._node.cluster_clock.now_ms()
-        # As in Redis, nothing is deleted while CLIENT PAUSE holds up writes.
+        # As in Redis, nothing expires while CLIENT PAUSE holds writes.
         has_more, keys_max = True, 0 if self._pause.stops_writes else PURGE_KEYS_MAX
         while has_more:
             new_master = due_master()
@@ -227,7 +227,7 @@ class Proposals:
             if not payloads:
                 return
             yield payloads
-            # Busy clients slow down the way to the log, so larger lots are needed to keep up with them.
+            # Busy clients raise the commit latency, so larger batches are needed to keep up.
             if took_s < DUE_S_MAX / 2:
                 keys_max *= 2
             elif took_s > DUE_S_MAX:
@@ -237,7 +237,7 @@ class Proposals:
 
 
 def with_id(argv: Argv) -> Argv:
-    """SESSION OPEN gets an id that no other cluster gives out, and no other life of this one."""
+    """Add a random id to SESSION OPEN, so that other clusters and restored copies never reuse it."""
     if len(argv) != 2 or argv[0].upper() != b"SESSION":
         return argv
     return [*_OPEN, b"%d" % (1 + secrets.randbelow(SESSION_ID_MAX))]

@@ -1,8 +1,8 @@
-"""SAVE and BGSAVE: all keys as a ``dump.rdb``, for scripts that copy that file.
+"""SAVE and BGSAVE: write all keys to ``dump.rdb``, for backup scripts that copy that file.
 
-This node never reads it, because its log has every write. Each time the file is written anew, and takes the
-place of the one before when it is complete and on the disk. If that fails, the old file stays, with the time
-that LASTSAVE tells.
+The node never reads the file, because its log has every write. Each save writes a new file, which
+replaces the old one once it is complete and synced. After a failure, the old file and LASTSAVE are
+unchanged.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from raft.storage.disk import sync, sync_directory
 log = logging.getLogger(__name__)
 
 FILE_NAME: Final = "dump.rdb"
-RETRY_S: Final = 60.0  # after a file that was due could not be written
+RETRY_S: Final = 60.0  # after a scheduled save has failed
 
 
 class Saves:
-    """The file, and what INFO tells about it."""
+    """Writes ``dump.rdb``, and keeps the persistence fields of INFO."""
 
     def __init__(
         self,
@@ -40,51 +40,52 @@ class Saves:
         directory: Path,
         has_caught_up: Callable[[], bool],
     ) -> None:
-        """``open_snapshot`` saves the state before. The file lies in ``directory``.
+        """``open_snapshot`` saves the state first. The file goes in ``directory``.
 
-        ``has_caught_up`` says whether this node has all that there was when it started.
+        ``has_caught_up`` reports whether the node has applied everything committed before it
+        started.
         """
         self._machine = machine
         self._open_snapshot = open_snapshot
         self._directory = directory
-        self._lock = threading.Lock()  # guards _began_s, so that one is written at a time
-        self._began_s: float | None = None  # None: none is being written
+        self._lock = threading.Lock()  # guards _began_s, so that only one save runs at a time
+        self._began_s: float | None = None  # None: no save is running
         self._tried_s = -RETRY_S
         self._has_caught_up = has_caught_up
-        # In the newest file; before there is one, when this node had caught up. A new cluster's first
-        # revision is a Unix time, so it must not be counted from there.
+        # The revision in the newest file or, before the first save, when this node caught up. It
+        # can't default to 0, because a new cluster's first revision is a Unix time.
         self._revision: int | None = None
-        # As in Redis it is the time of the start until there is a file. Unix time.
+        # Unix time of the last save. As in Redis, it is the start time until the first one.
         self.last_s = int(time.time())
-        self.took_s = -1  # to write the newest one
+        self.took_s = -1  # the duration of the last save
         self.count = 0
-        self._has_field_expiry = False  # when the newest one was written
-        self.trouble = ""  # why the last attempt has failed
-        # After so many seconds with so many changes a file is due, as CONFIG SET save has it.
+        self._has_field_expiry = False  # at the last save
+        self.trouble = ""  # why the last save failed
+        # The (seconds, changes) pairs of CONFIG SET save.
         self.points: tuple[tuple[int, int], ...] = ()
 
     @property
     def running_s(self) -> int:
-        """How long the file is being written; -1 if it is not."""
+        """The duration of the running save, or -1 if there is none."""
         began_s = self._began_s
         return -1 if began_s is None else int(time.monotonic() - began_s)
 
     @property
     def changes(self) -> int:
-        """How many are not in the file."""
+        """The number of changes since the last save."""
         if self._revision is None and self._has_caught_up():
             self._revision = self._machine.store.revision
         return 0 if self._revision is None else self._machine.store.revision - self._revision
 
     def save(self) -> None:
-        """Write the file. Raises BadRequestError if that fails, or is being done."""
+        """Save in the foreground. Raises BadRequestError on failure, or if a save is running."""
         self._begin()
         self._write()
         if self.trouble:
             raise BadRequestError(f"{FILE_NAME} was not written: {self.trouble}")
 
     def start(self) -> None:
-        """Have a thread write the file. Raises BadRequestError if that is being done."""
+        """Save on a new thread. Raises BadRequestError if a save is running."""
         self._begin()
         try:
             threading.Thread(target=self._write, name="dump-writer", daemon=True).start()
@@ -93,11 +94,11 @@ class Saves:
             raise BadRequestError("the server has no thread left") from None
 
     def look(self) -> None:
-        """Have the file written if it is due. Called again and again."""
+        """Start a background save if a save point has been reached."""
         age_s, changes = time.time() - self.last_s, self.changes
         is_due = any(age_s > seconds and changes >= count for seconds, count in self.points)
         if is_due and time.monotonic() >= self._tried_s + RETRY_S:
-            with suppress(BadRequestError):  # it is being written, or will be at a later look
+            with suppress(BadRequestError):  # a save is running, or the next call retries
                 self.start()
 
     def _begin(self) -> None:
@@ -106,13 +107,13 @@ class Saves:
                 raise BadRequestError("Background save already in progress")
             self._began_s = time.monotonic()
 
-    # ---- The thread dump-writer, or that of a client that has said SAVE ----
+    # ---- Thread dump-writer, or the client thread for SAVE ----
 
     def _write(self) -> None:
         assert self._began_s is not None
         try:
             self._revision = self._write_file()
-            # Scripts wait until this has changed, even if the clock has not.
+            # Backup scripts wait for LASTSAVE to change, even within the same second.
             self.last_s = max(int(time.time()), self.last_s + 1)
             self.took_s = self.running_s
             self.count += 1
@@ -126,7 +127,7 @@ class Saves:
             self._began_s = None
 
     def _write_file(self) -> int:
-        """Returns the revision that is in it."""
+        """Write and install the file. Returns its revision."""
         reader = self._open_snapshot()
         try:
             with redis_file(reader, self._directory, Dialect.REDIS_7_0) as path:
@@ -155,7 +156,7 @@ class Saves:
 
 
 def parse_points(text: str) -> tuple[tuple[int, int], ...]:
-    """``900 1 60 10000``: seconds and changes by turns. Raises ValueError in Redis' words."""
+    """Parse (seconds, changes) pairs such as ``900 1 60 10000``. Raises ValueError with Redis' text."""
     if not re.fullmatch(r"\s*(\d{1,9}\s+\d{1,9}(\s+|$)){0,20}", text):
         raise ValueError("Invalid save parameters")
     numbers = iter(map(int, text.split()))

@@ -1,7 +1,7 @@
-"""Redis' settings that mean nothing here, and the forms that the values of settings have.
+"""Redis settings that have no effect here, and parsers for configuration values.
 
-Programs ask for settings, compare them, and set them when they start. So each name has the value that comes
-nearest to what this store does. What was set can be read again, if it promises nothing that is false here.
+Applications read, compare and set these at startup. So each has the value closest to what this
+store does. A value can be set and read back unless it would promise something false.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import INT64_MAX, parse_int, printable
 from kvstore.settings.parsing import parse_size
 
-# Returns a value as CONFIG GET shows it. Raises ValueError, in Redis' words, if it is wrong.
+# Parses a value and returns it as CONFIG GET shows it. Raises ValueError with Redis' error text.
 Form = Callable[[bytes], str]
 
 INT32_MAX: Final = 2**31 - 1
 
 
 def parse_number(text: bytes, low: int, high: int = INT64_MAX) -> int:
-    """An integer in this range. Raises ValueError in Redis' words."""
+    """Parse an integer in this range. Raises ValueError with Redis' error text."""
     try:
         value = parse_int(text)
     except BadRequestError:
@@ -31,7 +31,7 @@ def parse_number(text: bytes, low: int, high: int = INT64_MAX) -> int:
 
 
 def parse_bytes(text: bytes, low: int = 0) -> int:
-    """A size such as 64mb; 64m is 64,000,000 and an empty text 0, as in Redis. Raises ValueError in Redis' words."""
+    """Parse a size such as 64mb. As in Redis, 64m is 64,000,000 and "" is 0. Raises ValueError."""
     if not text:
         return _within(0, low, INT64_MAX)
     if match := re.fullmatch(rb"(\d{1,18})([kmg])", text.lower()):
@@ -50,7 +50,7 @@ def _within(value: int, low: int, high: int) -> int:
 
 
 def choice(*words: str) -> Form:
-    """One of these, in small letters or large ones."""
+    """Return a parser that accepts one of these words, in any case."""
 
     def parse(text: bytes) -> str:
         value = printable(text).lower()
@@ -93,7 +93,7 @@ def _percentiles(text: bytes) -> str:
 
 YES_OR_NO: Final = choice("yes", "no")
 
-# ---- Tables: a name, and its value until somebody sets another -----------------------------------
+# ---- Tables of names and default values ----
 
 _SETTABLE: Final[tuple[tuple[Form, str], ...]] = (
     (
@@ -159,7 +159,7 @@ zset-max-listpack-value=64 replica-full-sync-buffer-limit=0
 
 IMMUTABLE: Final = "can't set immutable config"
 
-# By the reason why they can't be changed. Redis too refuses to change the first ones.
+# Grouped by the reason why they can't be changed. The first group is immutable in Redis too.
 _FIXED: Final = {
     IMMUTABLE: """
 aclfile= always-show-logo=no aof_rewrite_cpulist= aof-rewrite-cpulist= appenddirname=appendonlydir
@@ -193,12 +193,12 @@ def _rows(text: str) -> Iterable[tuple[str, str]]:
         yield name, value
 
 
-# The form of their values, and the value at first.
+# name: (parser, default value)
 SETTABLE: Final = {name: (form, value) for form, text in _SETTABLE for name, value in _rows(text)}
-# The value, and why it can't be changed.
+# name: (value, why it can't be changed)
 FIXED: Final = {name: (value, why) for why, text in _FIXED.items() for name, value in _rows(text)}
 
-# Redis has an older name for each setting of replicas and of short lists, which reads the same.
+# Redis has a legacy alias ("slave", "ziplist") for each of these.
 _HAVE_OLDER_NAMES: Final = """
 cluster-replica-no-failover cluster-replica-validity-factor hash-max-listpack-entries
 hash-max-listpack-value list-max-listpack-size min-replicas-max-lag min-replicas-to-write

@@ -1,7 +1,7 @@
-"""Where clients are sent: the announced master, and another store that has all keys.
+"""Routing information: the advertised master, and the target shards after a migration.
 
-A full node reads both in its store. A witness has none, and yet its answers to Sentinel's and Cluster's
-questions have to be those of the others. So the leader tells it, again and again, as a notice may be lost.
+A full node reads both from its store. A witness has no store, but must give the same Sentinel and
+Cluster replies. So the leader sends them to it, repeatedly, because an app message can be lost.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from kvstore.version import WITNESS_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-SIGNPOSTS: Final = b"SIGNPOSTS"  # the first word of such a notice
+SIGNPOSTS: Final = b"SIGNPOSTS"  # the app message's type
 REPEAT_S: Final = 0.5
 
 
 class _Heard(NamedTuple):
-    """What a leader had in its store."""
+    """The routing information last received from a leader."""
 
     applied_index: int
     master: MemberId
@@ -32,7 +32,7 @@ class _Heard(NamedTuple):
 
 
 class Signposts:
-    """As this node knows them. Any thread may read them."""
+    """This node's view of where to send clients. Any thread may read it."""
 
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
@@ -48,23 +48,23 @@ class Signposts:
 
     @property
     def master(self) -> MemberId:
-        """Who is announced; "" if nobody is."""
+        """The advertised master, or "" if there is none."""
         if self._heard is not None:
             return self._heard.master
         return (self._machine.store.system_text(ANNOUNCED_MASTER) or b"").decode()
 
     @property
     def other_shards(self) -> Sequence[Shard]:
-        """The shards of another store that has all keys now; none if they are here."""
+        """The shards of the store that all keys have migrated to. Empty if the keys are here."""
         return self._machine.store.other_shards if self._heard is None else self._heard.other_shards
 
     def look(self) -> None:
-        """Tell the witness, if this node leads. Called several times a second, by one thread."""
+        """If this node leads, send the routing to the witness. Called several times a second."""
         witness_id = self._node.membership.witness_id
         if witness_id is None or not self._node.is_leader:
             return
         store = self._machine.store
-        applied_index = store.applied_index  # first: the texts are no older than this
+        applied_index = store.applied_index  # first, so that the values are at least this recent
         texts = [store.system_text(name) or b"" for name in (ANNOUNCED_MASTER, HANDOVER)]
         if texts != self._told or time.monotonic() > self._told_s + REPEAT_S:
             self._told, self._told_s = texts, time.monotonic()
@@ -72,7 +72,7 @@ class Signposts:
             self._node.peers.tell(witness_id, notice, level=WITNESS_LEVEL)
 
     def hear(self, applied_index: bytes, master: bytes, handover_text: bytes) -> None:
-        """A node has told this witness. It may have ceased to lead without knowing it."""
+        """Store routing sent to this witness, unless it is older: the sender may be a deposed leader."""
         if self._heard is None or self._heard.applied_index <= int(applied_index):
             handover = Handover.decode(handover_text)
             shards = handover.shards if handover else ()

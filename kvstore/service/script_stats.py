@@ -1,7 +1,7 @@
-"""What scripts do, in the figures and feeds of the node: as if clients had sent each call themselves.
+"""Records the commands that scripts call in statistics and MONITOR, as if clients had sent them.
 
-Calls count at the node where the script ran: at the primary, or at that of its client if it only read. MONITOR
-shows them at the node whose client has sent the script, and there the time is taken as well.
+Calls are counted on the node where the script ran: the primary, or the client's node for a
+read-only script. MONITOR output and latency belong to the client's node.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvstore.state.state_machine import StoreMachine
 
 
 class ScriptCalls:
-    """Notes what scripts do. See ``Observer`` in ``kvstore/scripts/call_observer.py``, also for the threads."""
+    """Implements ``ScriptObserver`` of ``kvstore/scripts/call_observer.py``, which names the threads."""
 
     def __init__(
         self,
@@ -29,11 +29,11 @@ class ScriptCalls:
 
     @property
     def wants_words(self) -> bool:
-        """Whether somebody says MONITOR at this node."""
+        """Whether this node has a MONITOR client."""
         return len(self._monitors) > 0
 
     def note(self, calls: Calls) -> None:
-        """Scripts that ran at this node have called these."""
+        """Count the calls of scripts that ran on this node."""
         statistics = self._statistics
         for name, count in calls.counts:
             statistics.note_done(name, count)
@@ -49,12 +49,12 @@ class ScriptCalls:
             self._machine.uses.note(database, keys)
 
     def show(self, calls: Iterable[Call]) -> None:
-        """A script of a client at this node has called these."""
+        """Send the calls of a local client's script to MONITOR clients."""
         for database, argv in calls:
             self._monitors.tell([argv], database, "lua")
 
     def note_time(self, duration_s: float, count: int, *, has_written: bool) -> None:
-        """A client at this node has waited so long for a job with so many commands."""
+        """Record how long a local client waited for a script request of ``count`` commands."""
         statistics = self._statistics
         statistics.scripts.note(duration_s, count)
         (statistics.writes if has_written else statistics.reads).note(duration_s, count)

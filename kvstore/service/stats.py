@@ -1,9 +1,7 @@
-"""What a node counts and times.
+"""A node's counters, latency histograms and last hour of samples.
 
-Requests that came together are timed together, so a plain request pays next to nothing for this.
-Nothing here has a lock: the figures are for people, and a lost count now and then does no harm.
-
-The last hour of a node in samples.
+Requests that arrive together are timed together, so the fast path pays almost nothing. Nothing here
+is locked: the figures are informational, and an occasional lost count is harmless.
 """
 
 from __future__ import annotations
@@ -28,12 +26,12 @@ SAMPLES_MAX: Final = 360
 
 
 class Sample(NamedTuple):
-    """What has happened within an interval."""
+    """Throughput and latency over one interval."""
 
-    unix_s: int  # its end
+    unix_s: int  # the end of the interval
     reads_per_s: float
     writes_per_s: float
-    read_p99_ms: float | None  # None: there was none
+    read_p99_ms: float | None  # None: no reads in the interval
     write_p99_ms: float | None
 
 
@@ -47,7 +45,7 @@ class History:
         self._due_s = time.monotonic() + INTERVAL_S
 
     def look(self) -> None:
-        """Called again and again, by one thread."""
+        """Take a sample if one is due. Called periodically by one thread."""
         late_s = time.monotonic() - self._due_s
         if late_s < 0:
             return
@@ -55,7 +53,7 @@ class History:
         rates, longest = [], []
         now = tuple(list(timer.counts) for timer in self._timers)
         for counts, before in zip(now, self._before, strict=True):
-            # After a reset of the timers the counts are less.
+            # The counts drop when the timers are reset.
             new = [max(0, count - old) for count, old in zip(counts, before, strict=True)]
             rates.append(round(sum(new) / (INTERVAL_S + late_s), 1))
             longest.append(quantile_us(new, 990) / 1000 if any(new) else None)
@@ -64,7 +62,7 @@ class History:
 
 
 def quantile_us(counts: Sequence[int], thousandths: int) -> int:
-    """A time within which so many of ``Durations.counts`` were done, up to twice the true one. There must be some."""
+    """Return a quantile of non-empty histogram counts, overestimating by up to a factor of two."""
     wanted = sum(counts) * thousandths
     sums = itertools.accumulate(counts)
     return next(1 << power for power, total in enumerate(sums) if total * 1000 >= wanted)
@@ -72,24 +70,24 @@ def quantile_us(counts: Sequence[int], thousandths: int) -> int:
 
 log = logging.getLogger(__name__)
 
-# Scripts can make up the first words of errors without end. From here on new ones count as ERR.
+# Scripts can invent any number of error codes. Beyond this many, new ones count as ERR.
 ERROR_COUNTS_MAX: Final = 1000
-SLOW_WRITE_S: Final = 1.0  # the log tells of such a write, once in this time
-SPIKES_MAX: Final = 160  # that are remembered, as in Redis
+SLOW_WRITE_S: Final = 1.0  # slower writes are logged, at most once per this interval
+SPIKES_MAX: Final = 160  # latency spikes kept, as in Redis
 
 
 class Timer(Durations):
-    """How long requests took, from when the server took them up until their answers were ready."""
+    """A request latency histogram with spike history, from the start of execution to the reply."""
 
     def __init__(self) -> None:
         super().__init__()
-        # Unix time in seconds, and the longest in that second, in ms.
+        # (Unix second, the highest latency in that second in ms)
         self.spikes: deque[tuple[int, int]] = deque(maxlen=SPIKES_MAX)
-        self.longest_spike_ms = 0  # also of those that are no longer remembered
-        self.spike_s = math.inf  # how long a spike is at least
+        self.longest_spike_ms = 0  # including spikes that have left the history
+        self.spike_s = math.inf  # the spike threshold
 
     def note(self, duration_s: float, count: int = 1) -> None:
-        """``count`` requests were answered together, after this time."""
+        """Record ``count`` requests that were answered together after ``duration_s``."""
         super().note(duration_s, count)
         if duration_s >= self.spike_s:
             self._note_spike(int(duration_s * 1000))
@@ -102,7 +100,7 @@ class Timer(Durations):
         self.longest_spike_ms = max(self.longest_spike_ms, duration_ms)
 
     def forget_spikes(self) -> bool:
-        """Whether there were any."""
+        """Clear the spike history. Returns whether it had any."""
         found = bool(self.spikes)
         self.spikes.clear()
         self.longest_spike_ms = 0
@@ -110,24 +108,24 @@ class Timer(Durations):
 
 
 class Rate:
-    """How much a count has grown per second lately."""
+    """The recent per-second growth of a counter."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, int]] = deque(maxlen=16)  # monotonic time, count
 
     def reset(self) -> None:
-        """The count begins anew."""
+        """Drop the samples after the counter was reset."""
         self._samples.clear()
 
     def sample(self, count: int) -> None:
-        """Called again and again; the samples are at least 0.1 s apart."""
+        """Record the counter's value, at most every 0.1 s."""
         now_s = time.monotonic()
         if not self._samples or now_s > self._samples[-1][0] + 0.1:
             self._samples.append((now_s, count))
 
     @property
     def per_second(self) -> int:
-        """Over all samples."""
+        """The average rate over the kept samples."""
         samples = self._samples.copy()  # another thread may reset them
         if len(samples) < 2:
             return 0
@@ -136,19 +134,18 @@ class Rate:
 
 
 class Excess:
-    """For how long something has been too much."""
+    """Measures the time spent over a limit."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._since_s: float | None = None  # None: it is not too much now
+        self._since_s: float | None = None  # None: not over the limit now
         self._earlier_s = 0.0
 
     def reset(self) -> None:
-        """Begin anew."""
         self._since_s, self._earlier_s = None, 0.0
 
     def sample(self, *, is_too_much: bool) -> None:
-        """Called again and again."""
+        """Record whether the limit is exceeded now. Called periodically."""
         if not is_too_much:
             self._earlier_s += self.now_s
             self._since_s = None
@@ -157,44 +154,44 @@ class Excess:
 
     @property
     def now_s(self) -> float:
-        """For how long it has been so; 0 if it is not."""
+        """The duration of the current excess, or 0."""
         since_s = self._since_s  # another thread may reset it
         return 0.0 if since_s is None else self._clock() - since_s
 
     @property
     def total_s(self) -> float:
-        """The same with all earlier times."""
+        """The total time over the limit, including the current excess."""
         return self._earlier_s + self.now_s
 
 
 class Statistics:
-    """All of a node, for INFO, STATUS and /metrics."""
+    """A node's statistics for INFO, STATUS and /metrics."""
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
         self.started_s = time.monotonic()
         self.connections_count = 0
-        self.refusals_count = 0  # of connections that found no place or no thread
-        self.commands_count = 0  # that were carried out
+        self.refusals_count = 0  # connections refused for lack of a slot or thread
+        self.commands_count = 0  # executed commands
         self.commands_rate = Rate()
         self.traffic = Traffic()  # of clients
         self.received_rate, self.sent_rate = Rate(), Rate()  # in bytes
-        self.command_counts = Counter[str]()  # without an error, by name
-        self.error_counts = Counter[tuple[str, str]]()  # name, first word
-        self.rejected_counts = Counter[str]()  # of the errors: not carried out
-        # By first word: errors that count twice, for a call and for its script. INFO has each once.
+        self.command_counts = Counter[str]()  # successful calls, by name
+        self.error_counts = Counter[tuple[str, str]]()  # by (name, error code)
+        self.rejected_counts = Counter[str]()  # the errors that were rejected before execution
+        # By error code: errors counted for both a call and its script. INFO shows each once.
         self.passed_errors = Counter[str]()
-        self.busy_s: dict[str, float] = {}  # by name: what is not for the store took this long
+        self.busy_s: dict[str, float] = {}  # CPU time of local commands, by name
         self.reads = Timer()
         self.writes = Timer()
-        self.scripts = Durations()  # with all that they wait for
+        self.scripts = Durations()  # including all waiting
         self.history = History(self.reads, self.writes)
         self.memory_peak_bytes = 0
         self.memory_excess = Excess()
-        self._slow_logged_s = 0.0  # when the log last told of a slow write
+        self._slow_logged_s = 0.0  # when a slow write was last logged
 
     def reset(self) -> None:
-        """Begin anew what Redis begins anew: not the spikes, nor the peak of the memory."""
+        """Reset what CONFIG RESETSTAT resets in Redis: not the latency spikes or the memory peak."""
         self.commands_count = self.connections_count = self.refusals_count = 0
         for counts in (self.command_counts, self.error_counts, self.rejected_counts, self.busy_s):
             counts.clear()
@@ -209,7 +206,7 @@ class Statistics:
         self.reads.spike_s = self.writes.spike_s = spike_s
 
     def sample(self, memory_bytes: int, *, has_excess: bool = False) -> None:
-        """Take a sample of what is shown over time. Called several times a second."""
+        """Sample the rates and memory usage. Called several times a second."""
         self.commands_rate.sample(self.commands_count)
         self.received_rate.sample(self.traffic.received.look()[0])
         self.sent_rate.sample(self.traffic.sent.look()[0])
@@ -217,17 +214,17 @@ class Statistics:
         self.history.look()
         self.memory_peak_bytes = max(self.memory_peak_bytes, memory_bytes)
 
-    # ---- What has become of requests ----
+    # ---- Request outcomes ----
 
     def note_done(self, name: str, count: int = 1) -> None:
-        """``count`` requests for this command had no error."""
+        """Count ``count`` successful calls of a command."""
         self.commands_count += count
         self.command_counts[name] += count
 
     def note_error(
         self, name: str, word: str, count: int = 1, *, was_rejected: bool = False
     ) -> None:
-        """``count`` had an error that begins with this word. Rejected ones were not even begun."""
+        """Count ``count`` errors with this code. Rejected commands never started executing."""
         counts = self.error_counts
         is_known = (name, word) in counts or len(counts) < ERROR_COUNTS_MAX
         counts[name, word if is_known else "ERR"] += count
@@ -237,18 +234,18 @@ class Statistics:
             self.commands_count += count
 
     def errors(self) -> Counter[str]:
-        """How many there were, by their first words."""
+        """Return the error counts by error code."""
         found = Counter[str]()
         for (_, word), count in list(self.error_counts.items()):
             found[word] += count
         return found - self.passed_errors.copy()  # scripts may add some meanwhile
 
     def note_busy(self, name: str, duration_s: float) -> None:
-        """A command that is not for the store has kept this node busy."""
+        """Add to the CPU time of a local command."""
         self.busy_s[name] = self.busy_s.get(name, 0.0) + duration_s
 
     def note_writes(self, count: int, first: Argv, began_s: float, last_index: int) -> None:
-        """``count`` writes are answered now. If that took long, the log says where the time went."""
+        """Record the latency of ``count`` writes. If they were slow, log where the time went."""
         now_s = time.monotonic()
         self.writes.note(now_s - began_s, count)
         if now_s - began_s < SLOW_WRITE_S or now_s - self._slow_logged_s < SLOW_WRITE_S:

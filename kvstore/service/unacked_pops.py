@@ -1,4 +1,4 @@
-"""Elements for which a client has waited, until it has read them. What it has not read goes back."""
+"""Tracks a client's blocking pops until it has read them, and requeues those that it never reads."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from kvstore.service.client_socket import Link
 
 
 class UnreadElements:
-    """Those of one client. See ``kvstore/feeds/blocking/pop_acks.py`` for the rules."""
+    """One client's unacknowledged pops. See ``kvstore/feeds/blocking/pop_acks.py`` for the rules."""
 
     def __init__(self, link: Link, deliveries: Deliveries) -> None:
         self._link = link
@@ -18,26 +18,26 @@ class UnreadElements:
         return len(self._unread)
 
     def misses(self, delivery: Delivery | None) -> bool:
-        """Whether the client has left before it could get this element, if it is one."""
+        """Requeue the element, if there is one and the client has left. Returns whether it did."""
         if delivery is None or not self._link.is_gone():
             return False
         self._deliveries.lost(delivery)
         return True
 
     def sent(self, delivery: Delivery) -> None:
-        """This one is on its way."""
+        """Record that the element's reply was sent."""
         self._unread.append(delivery)
         self._deliveries.sent(delivery, self._link.has_arrived)
 
     def read(self) -> None:
-        """The client has said something since, so it has read all that came before."""
+        """Acknowledge all pops: the client has sent a new request, so it has read the earlier replies."""
         if self._unread:
             for delivery in self._unread:
                 self._deliveries.arrived(delivery)
             self._unread = []
 
     def end(self, *, was_reset: bool) -> None:
-        """The connection has ended."""
+        """Acknowledge the pops that reached the client, and requeue the rest."""
         for delivery in self._unread:
             if was_reset or not (delivery.is_settled or self._link.has_arrived()):
                 self._deliveries.lost(delivery)

@@ -1,19 +1,21 @@
-"""Clients that wait for an element: BLPOP and its kin.
+"""Serves clients in blocking commands such as BLPOP, BLMOVE and XREAD.
 
-Who waits is known to the client's own node alone. When something comes at a key, the node asks for it on
-behalf of the client that has waited longest, by a request like any other. If another node was faster,
-the client keeps its place. So the log and the other nodes know nothing of this, and a change of the
-primary ends no wait.
+Only a client's own node knows that it is blocked. When a key gets an element, the node proposes an
+ordinary pop on behalf of the longest-waiting client. If another node was faster, the client keeps
+its queue position. So the log and the other nodes know nothing of blocking, and a failover unblocks
+nobody.
 
-Rule 1: a client waits only after this node has looked, under the store's lock, and found nothing. From
-then on the state notes each change of its keys (``Changes.wake``). So nothing that comes is missed.
-Rule 2: that is looked at when entries are applied, not within them: after the whole command, transaction
-or script that has brought something. What the clients get is asked for before that is answered, and at
-once for all who feed each other. So whoever writes next, writes after them.
-Rule 3: before that look, the node gets all that was written until the request came. So a client waits
-in vain only if there was nothing for it.
+Rule 1: a client blocks only after this node has checked its keys under the store lock and found
+nothing. From then on the store reports every change to those keys
+(``kvstore/data/engine/dirty_rows.py``), so no element is missed.
+Rule 2: ready keys are checked between entries, not within them: after the whole command,
+transaction or script that pushed. The pops are proposed before that write is answered, all at once
+for clients that feed each other. So the next write comes after them.
+Rule 3: before the first check, the node catches up with everything written before the request
+arrived. So a client times out only if there was nothing for it.
 
-All of this is done in the turns of ``raft-loop``. Other threads only leave it ``_news``.
+All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
+``_inbox``.
 """
 
 from __future__ import annotations
@@ -53,17 +55,17 @@ from raft.core.errors import (
 from raft.node import RaftNode
 from raft.requests.pending import Pending
 
-STORE_WAIT_S: Final = 0.05  # that the loop waits for the store
-TOGETHER_MAX: Final = 500  # whom it looks for while it has the store
-REST_S: Final = 0.05  # until it tries again what could not be done
+STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the store lock
+TOGETHER_MAX: Final = 500  # clients checked per hold of the store lock
+REST_S: Final = 0.05  # the delay before retrying after a failure
 TURN_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
 _HEAP_SLACK: Final = 1000
-# After these another try may succeed at once.
+# Errors after which a retry may succeed immediately.
 PASSING_ERRORS: Final = (AskAgainError, OutcomeUnknownError, OutdatedError)
 
 
 class Pause(Protocol):
-    """The part of a ``kvstore.service.client_pause.Pause`` that is needed here."""
+    """The part of ``ClientPause`` that this module needs."""
 
     @property
     def stops_writes(self) -> bool: ...
@@ -73,7 +75,7 @@ class Pause(Protocol):
 
 
 class BlockedClient:
-    """A request that may wait. Its fields belong to ``raft-loop``."""
+    """A blocking command in progress. Its fields belong to ``raft-loop``."""
 
     def __init__(
         self,
@@ -84,33 +86,33 @@ class BlockedClient:
         on_done: Callable[[Result | None, int], None],
         cache: Cache | None,
     ) -> None:
-        """``check`` says why the client may not do this, or not any more.
+        """``check`` returns an error if the client may no longer run the command.
 
-        ``on_read`` is called before a reader (XREAD) gets what has come. ``on_done`` is called once: with
-        the result, or None if there is nobody to tell it to, and with the index of the entry that has
-        brought it. ``cache`` is that of a client that keeps what it reads.
+        ``on_read`` is called before a reader (XREAD) gets its data. ``on_done`` is called once,
+        with the result (None if the client is gone) and the log index that produced it. ``cache``
+        is the client's tracking state, if any.
         """
         self.argv = argv
         self.database = database
         self.check = check
         self.on_read = on_read
         self.on_done = on_done
-        # None: it may hear of its own writes.
+        # Set only for NOLOOP, when it must not get invalidations for its own writes.
         self.cache = cache if cache is not None and cache.mode.no_loop else None
         duration_ms = wait_ms(argv)
         self.deadline_s = time.monotonic() + duration_ms / 1000 if duration_ms else None
         self.is_reading = "read" in lookup(argv).flags
-        self.is_sure = False  # the node has all that was written before it came
-        self.places: Places = {}  # where it stands in queues
-        self.is_asking = False  # something that it has asked for is under way
-        self.delivery: Delivery | None = None  # of what it may get
-        self.is_leaving = False  # it ends as soon as nothing is under way, with ``last_result``
+        self.is_sure = False  # the node has everything written before the command arrived
+        self.places: Places = {}  # its entries in the wait queues
+        self.is_asking = False  # a pop or a read barrier
+        self.delivery: Delivery | None = None  # of the element that it may get
+        self.is_leaving = False  # it finishes with ``last_result`` once nothing is in flight
         self.last_result: Result | None = None
         self.has_ended = False
 
 
 class Serving:
-    """Requests for clients that have waited, on their way through the log."""
+    """Pops proposed for blocked clients that are not applied yet."""
 
     def __init__(self, asked: Iterable[tuple[BlockedClient, Argv]]) -> None:
         self._keys = {
@@ -118,10 +120,12 @@ class Serving:
             for client, request in asked
             for key in keys_of(lookup(request), request)
         }
-        self.then: list[Callable[[], None]] = []  # reads that come after them
+        self.then: list[
+            Callable[[], None]
+        ] = []  # callbacks that start the reads waiting for these pops
 
     def concerns(self, reads: Iterable[tuple[int, Argv]]) -> bool:
-        """Whether any of these reads, each in its database, may see what the requests change."""
+        """Whether any of these (database, argv) reads could see the effect of the pops."""
         for database, argv in reads:
             try:
                 command = lookup(argv)
@@ -131,7 +135,7 @@ class Serving:
             if "script" in command.flags:
                 return True  # it may use keys that it does not declare
             if not keys or any((database, key) in self._keys for key in keys):
-                return True  # without keys it is about all, as DBSIZE
+                return True  # a keyless command such as DBSIZE sees all keys
         return False
 
 
@@ -139,7 +143,7 @@ _NOBODY: Final = Queues[BlockedClient]()
 
 
 class BlockedClients:
-    """Those of this node."""
+    """Manages this node's blocked clients."""
 
     def __init__(
         self,
@@ -153,10 +157,10 @@ class BlockedClients:
         pause: Pause,
         tracking: Tracking,
     ) -> None:
-        """``propose`` gets writes, whom to tell what came of them, and the ``basis`` of their checks.
+        """``propose`` takes the writes, a completion callback, and the ACL index of their check.
 
-        ``keep`` is that of the ``Gate`` for scripts. ``may_follow`` says whether this node serves clients
-        while another one leads.
+        ``defer_if_closed`` is the ``WriteGate``'s. ``forward_to_leader`` reports whether this node
+        serves clients as a secondary.
         """
         self._node = node
         self._machine = machine
@@ -166,55 +170,57 @@ class BlockedClients:
         self._may_follow = may_follow
         self._pause = pause
         self._tracking = tracking
-        self._news: deque[Callable[[], None]] = deque()  # for the next turn, from any thread
-        self.count = 0  # of requests that have not ended
+        self._news: deque[Callable[[], None]] = deque()  # for the next iteration, from any thread
+        self.count = 0  # unfinished blocking commands
         self._queues: defaultdict[int, Queues[BlockedClient]] = defaultdict(Queues)  # by database
         self._queues[0] = Queues()
-        # The keys that have changed since the last look, with their databases.
+        # The (database, key) pairs that have changed since the last check.
         self._woken: dict[tuple[int, bytes], None] = {}
-        # When to look at a stream again, because a pending entry is then idle enough for a CLAIM.
+        # When to recheck a stream, because a pending entry will then be idle long enough for a
+        # CLAIM.
         self._claim_timers: dict[tuple[int, bytes], float] = {}
         self._next_claim_s = math.inf  # no timer is earlier
-        # Those who have yet to find out whether there is something.
+        # Clients whose keys have yet to be checked.
         self._to_look: list[BlockedClient] = []
         self._rests_until_s = 0.0
-        # With numbers, as no two clients can be compared. Most have ended before: this must not keep what
-        # they have got.
+        # The counter breaks ties, as clients are not comparable. Most clients finish early, so the
+        # references are weak: the heap must not keep their results alive.
         self._deadlines: list[tuple[float, int, ref[BlockedClient]]] = []
         self._numbers = itertools.count()
-        # In the order of the log. Read without the lock: if nobody is served, reads cost nothing.
+        # In log order. Read without the lock, so reads cost nothing while no pop is in flight.
         self._served: list[Serving] = []
-        self._done: list[Serving] = []  # of those, what came of them is known
-        self._serving = threading.Lock()  # guards that list, and what comes after each
+        self._done: list[Serving] = []  # those of ``_in_flight`` whose outcome is known
+        self._serving = threading.Lock()  # guards ``_in_flight`` and each item's deferred reads
         machine.on_awaited = partial(node.call_soon, self.turn)
 
     # ---- Any thread ----
 
     def begin(self, client: BlockedClient) -> None:
-        """Do a request that may wait."""
+        """Start a blocking command. Continues in ``before_sleep`` on raft-loop."""
         self._tell(partial(self._begin, client))
 
     def end(self, client: BlockedClient, result: Result | None = None) -> None:
-        """End a wait with this result. If an element is on its way, the client gets that."""
+        """End a client's wait with ``result``. If a pop is in flight, it gets that element instead."""
         self._tell(partial(self._leave, client, result))
 
     def pipeline(self, database: int) -> Pipeline:
-        """For requests that one client has sent together."""
+        """Return a splitter for one client's pipeline."""
         return Pipeline(self._queues.get(database, _NOBODY))
 
     @property
     def is_serving(self) -> bool:
-        """Whether something is on its way to clients that have waited. Mostly nothing is."""
+        """Whether any pop for a blocked client is in flight. Usually none is."""
         return bool(self._served)
 
     def when_served(self, reads: Iterable[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        """Let these reads, each in its database, ``begin`` when clients have got what has come for them.
+        """Call ``begin`` once the in-flight pops that these (database, argv) reads could see are applied.
 
-        That is at once if they could not see any of it. Otherwise ``raft-loop`` makes the call.
+        Without such pops it is called immediately, otherwise on ``raft-loop``.
         """
         if self._served:
             reads = [*reads]
-            # Twice, as a client may leave something to the next one. More could last for ever.
+            # Wait twice, as one client may leave an element for the next. More rounds could starve
+            # the read.
             self._let_follow(reads, partial(self._let_follow, reads, begin))
         else:
             begin()
@@ -228,7 +234,7 @@ class BlockedClients:
         begin()
 
     def wait_until_served(self, reads: Iterable[tuple[int, Argv]]) -> None:
-        """Return when these reads may begin."""
+        """Block until these reads may start: see ``call_after_pops``."""
         if self._served:
             served: SimpleQueue[None] = SimpleQueue()
             self.when_served(reads, partial(served.put, None))
@@ -241,7 +247,9 @@ class BlockedClients:
     # ---- Thread raft-loop ----
 
     def turn(self) -> float | None:
-        """Do what is due. Returns after how many seconds more will be, None if nobody waits."""
+        """Serve blocked clients, once per loop iteration. Returns the seconds until the next timer,
+        if any.
+        """
         if not (self.count or self._news):
             return None
         while self._news:
@@ -270,7 +278,7 @@ class BlockedClients:
         self._next_claim_s = min(self._claim_timers.values(), default=math.inf)
 
     def _set_claim_timer(self, keys: Keyspace, key: bytes) -> None:
-        """Note when time alone brings something for the clients that are blocked on this key."""
+        """Schedule a recheck for when time alone makes entries claimable by this key's blocked clients."""
         queues = self._queues[keys.number].by_key.get(key, ())
         waits_ms = [ms for queue in queues if (ms := claim_wait_ms(keys, key, queue) or 0) > 0]
         if waits_ms:
@@ -296,7 +304,7 @@ class BlockedClients:
 
     def _leave(self, client: BlockedClient, result: Result | None) -> None:
         client.is_leaving, client.last_result = True, result
-        is_known = client.places or result is None  # else it has yet to look
+        is_known = client.places or result is None  # otherwise its keys must be checked first
         if is_known and not client.is_asking:
             self._end(client, result)
 
@@ -306,22 +314,22 @@ class BlockedClients:
         client.has_ended = True
         self.count -= 1
         self._queues[client.database].leave(client, client.places)
-        self._wake(client)  # what was meant for this client is for the next one
+        self._wake(client)  # an element meant for this client goes to the next
         client.on_done(result, index)
 
     def _wake(self, client: BlockedClient) -> None:
-        """Look again at the places where it stands, or stood."""
+        """Recheck the keys that the client waits, or waited, on."""
         self._woken.update(((client.database, key), None) for key in client.places)
 
-    # ---- Who can get something? ----
+    # ---- Finding clients to serve ----
 
     @property
     def _is_heard(self) -> bool:
-        """Whether the store tells what changes. One that came from another node does not yet."""
+        """Whether the store reports key changes to us. One installed from a snapshot does not yet."""
         return self._machine.store.databases[0].changes.woken is self._woken
 
     def _look(self) -> bool:
-        """See for whom there is something. False: the store is busy."""
+        """Find and serve the clients that can proceed. Returns False if the store is busy."""
         machine = self._machine
         if not machine.lock.acquire(timeout=STORE_WAIT_S):
             return False
@@ -354,15 +362,15 @@ class BlockedClients:
         return True
 
     def _listen(self, keys: Keyspace) -> None:
-        """Hear of changes of the keys at which clients wait."""
+        """Have the keyspace report changes to the keys that clients wait on."""
         keys.changes.awaited = self._queues[keys.number].by_key
         keys.changes.woken = self._woken
 
     def _wish(self, client: BlockedClient, keys: Keyspace) -> Argv | KVError | None:
-        """What a client can ask with success. None: nothing, so it waits if it is sure."""
+        """Return the client's command if it would succeed. Otherwise queue the client, if caught up."""
         if not finds_nothing(keys, client.argv):
             return client.argv
-        # What the primary has is all that was written, if it still leads: ``_confirm`` finds out.
+        # A primary has every write if it still leads, which ``_start_barrier`` confirms.
         has_all = client.is_sure or (self._node.is_leader and self._node.has_caught_up)
         if has_all and not (client.is_leaving or client.places):
             client.places = places(keys, client.argv)
@@ -371,7 +379,7 @@ class BlockedClients:
         return None
 
     def _read(self, client: BlockedClient, request: Argv) -> Result:
-        """What has come for a reader. The caller has the store's lock, so that nobody removes it before."""
+        """Run a reader's command. The caller holds the store lock, so the data can't vanish first."""
         client.on_read()
         results: list[Result] = []
         now_ms = self._node.cluster_clock.now_ms()
@@ -395,7 +403,7 @@ class BlockedClients:
                 self._end_asking(client)
                 if client.places:
                     self._wait_on(client)
-                else:  # there is something for it, even if its time is over before it may have that
+                else:  # it has an element, even if it times out before the pause ends
                     self._look_again(client)
                 continue
             request = request if isinstance(request, KVError) else client.check() or request
@@ -413,17 +421,17 @@ class BlockedClients:
                 asked.append((client, request))
         if unsure:
             self._confirm(unsure)
-        # Whoever must not hear of its own writes needs entries that hold nothing else.
+        # A NOLOOP client needs entries that hold only its own writes.
         for _, together in itertools.groupby(asked, lambda each: each[0].cache):
             self._ask([*together], basis)
 
-    # ---- What is under way ----
+    # ---- Requests in flight ----
 
     def _confirm(self, clients: Sequence[BlockedClient]) -> None:
-        """Look again when this node has all that was written until now."""
+        """Catch up with a read barrier, then recheck the clients. Continues in ``_on_barrier``."""
         for client in clients:
             client.is_asking = True
-        # Where secondaries refuse clients, readers may still wait there (READONLY).
+        # Even if secondaries refuse clients, READONLY readers may block there.
         may_follow = self._may_follow() or all(client.is_reading for client in clients)
         try:
             self._node.read_later(
@@ -452,9 +460,9 @@ class BlockedClients:
             propose()
 
     def _write(self, client: BlockedClient, request: Argv) -> Write:
-        if client.cache is not None:  # it hears nothing until it is known which changes are its own
+        if client.cache is not None:  # hold invalidations until its own changes are known
             self._tracking.begin_reply(client.cache)
-        if lookup(request).group != "stream":  # a group remembers by itself what is pending
+        if lookup(request).group != "stream":  # a consumer group tracks its own pending entries
             client.delivery, request = self._deliveries.begin(client.database, request)
         return IN_DATABASE[client.database], request
 
@@ -465,7 +473,7 @@ class BlockedClients:
         serving: Serving,
         basis: int,
     ) -> None:
-        """Any thread, as the gate may have kept this."""
+        """Propose the pops. Any thread, as the gate may defer this. Continues in ``_on_pops_done``."""
         asked_s = time.monotonic()
 
         def tell(end: Pending) -> None:
@@ -487,7 +495,7 @@ class BlockedClients:
                 begin()
 
     def _asked(self, clients: Sequence[BlockedClient], asked_s: float, end: Pending) -> None:
-        """What came of these requests is known."""
+        """Handle the outcome of proposed pops."""
         if end.error is not None:
             self._refused(clients, end.error)
         elif self._deliveries.is_late(asked_s):
@@ -500,7 +508,7 @@ class BlockedClients:
             self._end_asking(client)
             is_error = isinstance(result[0], KVError)
             if is_error:
-                is_final = type(result[0]) is not StoppedError  # else it goes on soon
+                is_final = type(result[0]) is not StoppedError  # stopped writes resume soon
             else:
                 is_final = client.delivery is None or self._deliveries.has(client.delivery)
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:
@@ -517,7 +525,7 @@ class BlockedClients:
             self._wait_on(client)  # another client was faster
 
     def _refused(self, clients: Sequence[BlockedClient], error: RaftError) -> None:
-        """The requests were not done, or it is not known. Then what they have taken goes back."""
+        """Retry or fail pops that failed or have an unknown outcome. Anything they took is requeued."""
         leads_elsewhere = isinstance(error, NotLeaderError) and not self._may_follow()
         if not isinstance(error, AskAgainError):
             self._rests_until_s = time.monotonic() + REST_S
@@ -525,7 +533,7 @@ class BlockedClients:
             self._end_asking(client)
             is_unknown = isinstance(error, OutcomeUnknownError) and client.delivery is None
             self._forget_delivery(client)
-            # Only who has its place in a queue waits for a primary too, as long as it has time.
+            # Only a client that is already queued waits for a primary, until its timeout.
             may_wait = client.places and client.last_result is None
             is_final = not (may_wait or isinstance(error, PASSING_ERRORS))
             if leads_elsewhere or is_unknown or is_final:
@@ -545,16 +553,16 @@ class BlockedClients:
             client.delivery = None
 
     def _wait_on(self, client: BlockedClient) -> None:
-        """It has got nothing this time."""
+        """Requeue or finish a client that got nothing this time."""
         if client.is_leaving:
             self._end(client, client.last_result)
         else:
             self._look_again(client)
 
     def _look_again(self, client: BlockedClient) -> None:
-        if client.cache is not None:  # meanwhile it hears what others write
+        if client.cache is not None:  # it gets others' invalidations meanwhile
             self._tracking.end_reply(client.cache)
         if client.places and not client.is_leaving:
-            self._wake(client)  # it has its place, and others may be before it
+            self._wake(client)  # it is queued, and others may be ahead of it
         else:
             self._to_look.append(client)

@@ -1,19 +1,20 @@
-"""Whether clients get the elements that they have waited for.
+"""Acknowledgment of blocking pops, so that an element is requeued if its client never gets it.
 
-Between a pop and its reply lies a commit, and then the way to the client. If the client is gone by then, the
-element goes back to where it was.
+Between a pop and its reply lie a commit and the network. If the client is gone by then, the element
+goes back to where it was.
 
-Rule 1: what a pop has taken stays in the state too, until the client has most likely read the reply
-(``DELIVER`` and ``DELIVERED``, see ``kvstore/state/unacked_pops.py``). So whatever happens to this node,
-somebody can give it back: the node itself if it knows of no such delivery, else the primary, when the node is
-gone. That is sure only if another process has taken its place. Else the primary has patience.
-Rule 2: a client has read a reply if it has sent anything since, or has closed its connection in good order:
-one that is closed with bytes unread gets reset. If it says nothing, it has read the reply after ``UNREAD_S``,
-as it may need an hour for a task. From then on this node alone knows of the element.
+Rule 1: a popped element stays in the state until the client has most likely read the reply
+(``DELIVER`` and ``DELIVERED``, see ``kvstore/state/unacked_pops.py``). So some node can always
+requeue it: this node if it has no record of the delivery, or the primary if this node is gone. That
+is certain only once another process has replaced it; otherwise the primary waits for a timeout.
+Rule 2: a client has read a reply if it has sent anything since, or closed its connection cleanly (a
+close with unread data causes a reset). A silent client is assumed to have read it after
+``ASSUME_READ_S``, as it may spend an hour on a task. From then on only this node knows of the
+element.
 
-So an element may come twice, if a node is killed between the reply and ``DELIVERED``. It is lost if a client had
-the reply unread for longer than ``UNREAD_S``, and its node dies with it; or if the client's machine loses
-power, which resets nothing.
+So an element may be delivered twice, if a node is killed between the reply and ``DELIVERED``. It is
+lost if a client leaves the reply unread beyond ``ASSUME_READ_S`` and its node dies with it, or if
+the client's machine loses power, which sends no reset.
 """
 
 from __future__ import annotations
@@ -39,25 +40,25 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-LOOK_S: Final = 0.05  # after this time it is looked again whether replies have arrived
-UNREAD_S: Final = 0.1  # in which a client reads a reply, or dies before that
-SETTLE_S: Final = 2.0  # for which a node that stops waits for the log, which may have no majority
+LOOK_S: Final = 0.05  # how often to check whether replies have arrived
+UNREAD_S: Final = 0.1  # the time for a client to read a reply, or to die first
+SETTLE_S: Final = 2.0  # how long a stopping node waits for the log, which may have no majority
 
 
 class Delivery:
-    """An element on its way to a client."""
+    """A popped element on its way to a client."""
 
     def __init__(self, name: bytes, database: int, request: Argv) -> None:
         self.name = name
         self.database = database
-        self.request = request  # that takes it
+        self.request = request  # the pop command
         self.reply: Reply = None
         self.sent_s = 0.0
-        self.is_settled = False  # it has arrived, or is lost
+        self.is_settled = False  # acknowledged, or lost
 
 
 class Deliveries:
-    """Those to this node's clients; and, on the primary, those of nodes that are gone."""
+    """Tracks deliveries to this node's clients. On the primary, also requeues those of dead nodes."""
 
     def __init__(
         self,
@@ -68,9 +69,9 @@ class Deliveries:
         keep: Callable[[Callable[[], None]], bool],
         patience_s: float,
     ) -> None:
-        """``keep`` is that of the ``Gate`` for scripts.
+        """``defer_if_closed`` is the ``WriteGate``'s.
 
-        A node that can't be reached counts as gone after ``patience_s``.
+        An unreachable node counts as dead after ``owner_timeout_s``.
         """
         self._node = node
         self._machine = machine
@@ -79,18 +80,18 @@ class Deliveries:
         self._patience_s = patience_s
         self._courier = Courier(node.identity.member_id, node.boot_id)
         self._numbers = itertools.count()
-        self._known: set[bytes] = set()  # names of deliveries that the state may have
-        # Left by any thread for ``raft-loop``: replies on their way, and what is known of others.
+        self._known: set[bytes] = set()  # the names of our deliveries that may be in the state
+        # Queued by any thread for ``raft-loop``: sent, acknowledged and lost deliveries.
         self._sent: deque[tuple[Delivery, Callable[[], bool]]] = deque()
         self._arrived: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
-        self._look_s = 0.0  # when it is looked again which of those that were sent have arrived
-        self._silent_since_s: dict[Courier, float] = {}  # for the thread that calls ``look``
+        self._look_s = 0.0  # when to check again which sent replies have arrived
+        self._silent_since_s: dict[Courier, float] = {}  # owned by the thread that calls ``cron``
 
     # ---- Any thread ----
 
     def begin(self, database: int, request: Argv) -> tuple[Delivery, Argv]:
-        """A delivery, and what to propose for it."""
+        """Return a new delivery, and the DELIVER command that wraps the pop."""
         name = self._new_name()
         return Delivery(name, database, request), [b"DELIVER", name, *request]
 
@@ -100,20 +101,20 @@ class Deliveries:
         return name
 
     def disown(self, delivery: Delivery) -> None:
-        """It has no reply, as far as one knows. If the state has it all the same, it goes back."""
+        """Drop a delivery that has no known reply. If it is in the state anyway, it is requeued."""
         self._known.discard(delivery.name)
 
     def is_late(self, asked_s: float) -> bool:
-        """Whether what was asked for then may have gone back before it came here.
+        """Whether a pop proposed at that time may have been requeued before its result arrived.
 
-        This node may have been cut off meanwhile, so that the primary took it for gone.
+        This node may have been partitioned meanwhile, so that the primary presumed it dead.
         """
         return time.monotonic() - asked_s > self._patience_s / 2
 
     def catch_up(self, on_done: Callable[[], None]) -> None:
-        """Make this call when ``has`` knows of all that has gone back by now, or nobody can know that."""
-        # There is no such delivery, so this changes nothing. But the primary has heard from this node
-        # when it takes it, and what it gave back until then stands before it in the log.
+        """Call ``on_done`` once ``is_pending`` reflects all requeues so far, or that has failed."""
+        # A no-op, as there is no such delivery. But it shows the primary that this node is alive,
+        # and any earlier requeue precedes it in the log.
         write = PLAIN, [b"DELIVERED", name_of(self._courier, next(self._numbers))]
 
         def propose() -> None:
@@ -126,26 +127,26 @@ class Deliveries:
             propose()
 
     def has(self, delivery: Delivery) -> bool:
-        """Whether this is still on its way, as far as this node has applied the log."""
+        """Whether the delivery is still in the locally applied state."""
         return delivery.name in self._machine.store.deliveries
 
     def sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
-        """The reply is on its way. ``has_arrived`` says whether the client's host has it."""
+        """Record that the reply was sent. ``has_arrived`` reports whether the client's host has it."""
         delivery.sent_s = time.monotonic()
         self._sent.append((delivery, has_arrived))
         self._node.loop.turn_again()
 
     def arrived(self, delivery: Delivery) -> None:
-        """The client has read the reply, or its host has had it for a while."""
+        """Acknowledge a delivery: the client has read the reply, or its host has had it for a while."""
         if not delivery.is_settled:
             delivery.is_settled = True
             self._arrived.append(delivery)
             self._node.loop.turn_again()
 
     def lost(self, delivery: Delivery) -> None:
-        """The client has not read the reply, and never will."""
+        """Requeue an element whose reply the client will never read."""
         if delivery.is_settled:
-            # By now the state may have forgotten it. Under a new name it can be told so again and again.
+            # The state may have dropped it by now. A new name makes the requeue safe to retry.
             unread = Delivery(self._new_name(), delivery.database, delivery.request)
             unread.reply = delivery.reply
             self._lost.append(unread)
@@ -157,13 +158,13 @@ class Deliveries:
     # ---- Thread raft-loop ----
 
     def turn(self) -> float | None:
-        """Put into the log what is known. Returns after how many seconds there may be more."""
+        """Propose the queued acknowledgments and requeues. Returns the seconds until the next poll."""
         if not (self._arrived or self._lost or self._sent):
             return None
         now_s = time.monotonic()
         if self._sent and now_s >= self._look_s:
             self._look_s = now_s + LOOK_S
-            # While all writes wait for the end of the deliveries, there is no time for this.
+            # A migration holds all writes until deliveries finish, so skip the grace period.
             unread_s = UNREAD_S if self._machine.store.handover is None else 0.0
             for delivery, has_arrived in _take_all(self._sent):
                 if now_s >= delivery.sent_s + unread_s and has_arrived():
@@ -180,7 +181,7 @@ class Deliveries:
         return LOOK_S
 
     def _put(self, write: Write, about: Sequence[Delivery], again: deque[Delivery]) -> None:
-        """Propose this. If that fails, leave what it is about there for another turn."""
+        """Propose a write. On failure, put its deliveries in ``retry_queue`` for a later iteration."""
 
         def end(pending: Pending) -> None:
             if pending.error is not None:
@@ -197,19 +198,19 @@ class Deliveries:
         if not self._keep(propose):
             propose()
 
-    # ---- Called again and again, by one thread ----
+    # ---- Called periodically, by one thread ----
 
     def look(self) -> None:
-        """Give back what nobody brings any more."""
-        # A copy: the thread that applies entries changes it.
+        """Requeue the elements of orphaned deliveries."""
+        # A copy, because the apply thread changes it.
         names = self._machine.store.deliveries.copy()
-        # Nodes with nothing under way may have been back meanwhile.
+        # A node with no deliveries may have come back meanwhile.
         for courier in self._silent_since_s.keys() - set(map(courier_of, names)):
             del self._silent_since_s[courier]
         lost = [name for name in names if self._is_lost(name)]
         if lost:
-            log.info("elements go back that clients may not have got: count=%d", len(lost))
-            with suppress(RaftError):  # the next look finds them again
+            log.info("requeuing elements that clients may not have received: count=%d", len(lost))
+            with suppress(RaftError):  # the next call finds them again
                 self._propose([(PLAIN, [b"REQUEUE", name]) for name in lost], lambda _: None)
 
     def _is_lost(self, name: bytes) -> bool:
@@ -217,7 +218,7 @@ class Deliveries:
         if courier == self._courier:
             return name not in self._known
         if not self._node.is_leader:
-            self._silent_since_s.pop(courier, None)  # others may hear from it meanwhile
+            self._silent_since_s.pop(courier, None)  # other nodes may hear from it meanwhile
             return False
         runs = self._node.peers.runs(*courier)
         if runs is None:
@@ -229,7 +230,7 @@ class Deliveries:
     # ---- The thread that stops the node ----
 
     def settle(self) -> None:
-        """All connections have ended: return when the log knows of each element whether it was read."""
+        """After all connections have closed, wait until every delivery is acknowledged or requeued."""
         until_s = time.monotonic() + SETTLE_S
         while self._has_any and time.monotonic() < until_s:
             self.look()
@@ -237,7 +238,7 @@ class Deliveries:
 
     @property
     def _has_any(self) -> bool:
-        """Whether anything is on its way from this node, or back."""
+        """Whether this node has any delivery or requeue outstanding."""
         names = self._machine.store.deliveries.copy()
         return bool(self._known) or self._courier in map(courier_of, names)
 

@@ -1,6 +1,6 @@
-"""Who stands where: the queues of waiting clients at the keys of a database, and whose turn it is.
+"""FIFO queues of blocked clients, for each key of a database.
 
-No lock, clock or socket. ``kvstore/feeds/blocking/blocked_clients.py`` uses it, and does what is due.
+No locks, clocks or sockets. ``kvstore/feeds/blocking/blocked_clients.py`` drives it.
 """
 
 from __future__ import annotations
@@ -23,19 +23,21 @@ _PUSHED_END: Final = {"LPUSH": b"LEFT", "RPUSH": b"RIGHT"}
 
 
 class Queues(Generic[W]):
-    """The clients of each queue, the one first that has waited longest, and what each is to ask."""
+    """One database's wait queues, longest-waiting client first, with the command to run for each."""
 
     def __init__(self) -> None:
-        # Invariant: no queue is empty, and each key has one at least.
+        # Invariant: no queue is empty, and each key has at least one.
         self.by_key: dict[bytes, dict[Queue, dict[W, Argv]]] = {}
-        self._turns: dict[W, bytes] = {}  # at which key it is a client's turn, until ``end_turn``
+        self._turns: dict[
+            W, bytes
+        ] = {}  # the key reserved for a client, until ``release_reservation``
         self._turn_counts = Counter[bytes]()
-        self.targets = Counter[bytes]()  # the lists to which waiting clients move what they get
-        # The keys at which clients wait, and ``end_of`` each.
+        self.targets = Counter[bytes]()  # the destination lists of blocked moves
+        # The keys that clients wait on, with the list end that they pop from.
         self.ends = Counter[tuple[bytes, bytes]]()
 
     def stand(self, client: W, places: Places) -> None:
-        """Let a client wait at these places, behind all others."""
+        """Append a client to the queues of its keys."""
         for key, (queue, request) in places.items():
             self.by_key.setdefault(key, {}).setdefault(queue, {})[client] = request
             self.ends[key, end_of(request)] += 1
@@ -43,7 +45,7 @@ class Queues(Generic[W]):
                 self.targets[target] += 1
 
     def leave(self, client: W, places: Places) -> None:
-        """It waits no longer."""
+        """Remove a client from all its queues."""
         self.end_turn(client)
         for key, (queue, request) in places.items():
             _take_one(self.ends, (key, end_of(request)))
@@ -57,21 +59,21 @@ class Queues(Generic[W]):
                 del self.by_key[key]
 
     def end_turn(self, client: W) -> None:
-        """What it was to ask for is answered."""
+        """Release the element reserved for a client, because its pop has finished."""
         if (key := self._turns.pop(client, None)) is not None:
             _take_one(self._turn_counts, key)
 
     def is_awaited(self, key: bytes) -> bool:
-        """Whether the next element is for a client that waits. Any thread may ask."""
+        """Whether the key's next element would go to a blocked client. Any thread."""
         queues = self.by_key.get(key)
         return queues is not None and sum(map(len, [*queues.values()])) > self._turn_counts[key]
 
     def ready(
         self, keys: Keyspace, key: bytes, coming: int = 0
     ) -> Iterator[tuple[W, Argv | KVError]]:
-        """Those whose turn it is at a key, with their requests; or why they can't wait on.
+        """Reserve a key's elements for waiting clients. Yields each with its command, or with an error.
 
-        ``coming`` elements are about to be put there.
+        ``incoming`` more elements are about to be pushed to the key.
         """
         for queue, waiting in self.by_key.get(key, {}).items():
             try:
@@ -86,7 +88,7 @@ class Queues(Generic[W]):
                     self._turns[client] = key
                     self._turn_counts[key] += 1
                     yield client, request
-                # What goes back into the same list is there for the next one.
+                # An element rotated into the same list is available to the next client.
                 left -= self._turns[client] == key != target_of(request)
 
 
@@ -97,15 +99,15 @@ def _take_one(counts: Counter[K], key: K) -> None:
 
 
 class Pipeline:
-    """Finds where clients that wait come between the requests of another one."""
+    """Finds the points in a pipeline where blocked clients must be served."""
 
     def __init__(self, queues: Queues[W]) -> None:
         self._queues = queues
-        self._fed: dict[bytes, str] = {}  # the awaited keys of earlier requests, which were these
-        self._may_feed_all = False  # one of these was SWAPDB, or a script that names no keys
+        self._fed: dict[bytes, str] = {}  # awaited keys used so far, each with the command's name
+        self._may_feed_all = False  # after SWAPDB, or a script that declares no keys
 
     def is_cut_before(self, argv: Argv) -> bool:
-        """Whether others may get something first that this request could see."""
+        """Whether this command could see an element that a blocked client should get first."""
         if not self._queues.by_key:
             return False
         command = lookup(argv)
@@ -121,16 +123,17 @@ class Pipeline:
         return False
 
     def _may_differ(self, name: str, key: bytes) -> bool:
-        """Whether somebody gets something else if this command comes before those who wait.
+        """Whether running this command before serving the blocked clients changes any result.
 
-        Queues are filled at one end, and emptied at the other: then many elements can come together.
+        It does not for a queue that is filled at one end and emptied at the other, so such pushes
+        can be batched.
         """
         if key in self._queues.targets:
             return True
         if key not in self._fed:
             return False
         if self._fed[key] != name:
-            return True  # the key may hold another type until somebody has emptied it
+            return True  # the key may hold another type until it is emptied
         if name == "XADD":
             return False
         end = _PUSHED_END.get(name)
@@ -142,11 +145,10 @@ def turns(
     databases: Databases[Keyspace],
     woken: Iterable[tuple[int, bytes]],
 ) -> Mapping[W, Argv | KVError]:
-    """Whose turn it is when these keys have changed, in Redis' order, with their requests.
+    """Return the clients to serve from these ready keys, in Redis' order, with their commands.
 
-    An element that goes to another list (BLMOVE) may be for a client that waits there. So that one has its
-    turn too, after all clients at the keys that were ready before. If another node is faster, it
-    finds nothing.
+    An element moved to another list (BLMOVE) may unblock a client there, which is served after all
+    clients of the keys that were already ready. If another node is faster, it finds nothing.
     """
     found: dict[W, Argv | KVError] = {}
     coming: Counter[tuple[int, bytes]] = Counter()

@@ -1,17 +1,18 @@
-"""What a replica of another maker has to do, so that it holds what this store does.
+"""Rewrites applied commands into deterministic ones for Redis replicas (effects replication).
 
-Rule 1: this depends on the log and the state alone. So each node makes the same bytes, and a replica can
-go on at another one.
-Rule 2: a replica gets what Redis 7.0 knows and what means the same everywhere. No command asks for the
-time, for chance, or for an id.
-Rule 3: a small change stays small. A whole collection is sent only if a command has made it anew.
-Rule 4: this only looks. The store is in the middle of an entry, and ``Keyspace.get`` would delete an
-expired key: ask ``is_alive`` first.
+Rule 1: the output depends only on the log and the state. So every node produces the same bytes, and
+a replica can resume on another node.
+Rule 2: a replica gets only commands that Redis 7.0 knows and that mean the same everywhere. None
+depends on the time, on randomness, or on a generated id.
+Rule 3: a small change stays small. A whole collection is sent only if a command has recreated it.
+Rule 4: this code only reads. The store is in the middle of an entry, and ``Keyspace.get`` would
+delete an expired key: check ``is_alive`` first.
 
-A replica deletes no key by itself when its time has come: it waits for a DEL. It knows deadlines in Unix
-time alone. So if the members' clocks are set, the times to live that it shows are off by as much, until the
-keys are written again. Redis 7.0 has no fields that expire, so the end of a field is an HDEL. Its deadline comes in a script that
-does nothing there: all replicas get the same bytes, and an unknown command would abort their MULTI.
+A replica never expires a key itself, but waits for a DEL. It knows expiries only as Unix times, so
+if the members' clocks are changed, its TTLs are off by that much until the keys are rewritten.
+Redis 7.0 has no field expiry, so an expired field becomes an HDEL. A field's expiry is sent in a
+script that is a no-op there: all replicas get the same bytes, and an unknown command would abort
+their MULTI.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ from kvstore.state.function_libraries import decode_libraries, dump
 from kvstore.state.store import KeyValueStore
 from kvstore.version import FIELD_EXPIRY_LEVEL
 
-# In the same state, Redis 7.0 does with the same words exactly what this store does. ZUNIONSTORE is not
-# among them: sums of three scores may be rounded in another way.
+# Commands that Redis 7.0 executes exactly as this store does. ZUNIONSTORE is excluded, because sums
+# of three scores may round differently.
 _SAME: Final = frozenset(
     (
         *(b"SETNX", b"GETSET", b"GETDEL", b"MSET", b"MSETNX", b"APPEND", b"SETRANGE"),
@@ -70,26 +71,26 @@ _EXPIRE_FIELDS: Final = b"for i = 1, #ARGV, 2 do redis.pcall('HPEXPIREAT', KEYS[
 
 
 class Effects:
-    """The commands for replicas. Call it while the store lock is held."""
+    """Translates applied commands for Redis replicas. The caller holds the store lock."""
 
     def __init__(self, store: KeyValueStore) -> None:
         self._store = store
 
     def commands(self, database: int, argv: Argv, reply: Reply, touched: Touched) -> list[Argv]:
-        """What a replica has to do for a command of the log, as a ``Follower`` hears of it.
+        """Return the replica's commands for one applied command, as an ``ApplyObserver`` sees it.
 
-        The replica has ``database`` selected, and does so again afterwards.
+        The replica has ``database`` selected before and after them.
         """
         name = argv[0].upper()
         if name == b"DELIVER":
             argv = argv[2:]
             name = argv[0].upper()
         if name == b"LEVEL":
-            return []  # a value may be kept in another way from now on
+            return []  # it changes only how values are stored
         if isinstance(reply, KVError):
             return self._state(database, touched)
         if (touched.expired or not reply) and self._is_all_gone(touched):
-            return self._state(database, touched)  # the command itself may have found nothing to do
+            return self._state(database, touched)  # the command itself may have been a no-op
         if name in _SAME:
             found = [argv]
         elif name in _OWN_WAYS:
@@ -101,14 +102,14 @@ class Effects:
         return found
 
     def _is_all_gone(self, touched: Touched) -> bool:
-        """Whether a DEL says everything."""
+        """Whether every modified key is gone, so that a DEL is enough."""
         databases = self._store.databases
         return not touched.emptied and not any(
             databases[number].is_alive(key) for number, key in touched.keys
         )
 
     def _state(self, database: int, touched: Touched) -> list[Argv]:
-        """What makes the keys as they are now."""
+        """Return commands that set the modified keys to their current state."""
         found, gone = [], []
         for number, key in sorted(touched.keys):
             keys = self._store.databases[number]
@@ -127,16 +128,17 @@ class Effects:
 
 
 def _within(selected: int, database: int, argv: Argv) -> list[Argv]:
-    """A command for this database, while another one may be selected."""
+    """Wrap a command in SELECTs if ``database`` is not the selected one."""
     if database == selected:
         return [argv]
     return [[b"SELECT", b"%d" % database], argv, [b"SELECT", b"%d" % selected]]
 
 
 def _deletions(selected: int, gone: Iterable[tuple[int, bytes]]) -> list[Argv]:
-    """One DEL for each database.
+    """Return one DEL per database.
 
-    Sorted, because a CLOCK finds keys in an order that depends on how this node got its state.
+    The keys are sorted, because the order in which a CLOCK entry finds them depends on how this
+    node got its state.
     """
     return [
         command
@@ -146,13 +148,13 @@ def _deletions(selected: int, gone: Iterable[tuple[int, bytes]]) -> list[Argv]:
 
 
 def _unix_ms(keys: Keyspace, key: bytes) -> int | None:
-    """When a key expires; None: never."""
+    """Return a key's expiry in Unix time, or None."""
     deadline_ms = keys.deadline_ms(key)
     return None if deadline_ms is None else deadline_ms + keys.moment.clock_offset_ms
 
 
 def _whole(keys: Keyspace, key: bytes) -> Argv:
-    """What sets a key to all that it holds, and lets it expire when it does."""
+    """Return a SET or RESTORE with the key's whole value and expiry."""
     value, unix_ms = keys.held(key), _unix_ms(keys, key)
     if isinstance(value, bytes) or type_of(value) is LONG_STRING:
         expiry = [] if unix_ms is None else [b"PXAT", b"%d" % unix_ms]
@@ -162,7 +164,6 @@ def _whole(keys: Keyspace, key: bytes) -> Argv:
 
 
 def _now(keys: Keyspace, key: bytes) -> Argv:
-    """What makes a key as it is now."""
     return _whole(keys, key) if keys.is_alive(key) else [b"DEL", key]
 
 
@@ -174,14 +175,14 @@ def _set(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _range_store(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """If members have different scores, it depends on how Redis keeps them what BYLEX finds."""
+    """With differing scores, BYLEX depends on Redis' encoding, so send the result instead."""
     if b"BYLEX" not in (word.upper() for word in argv[5:]):
         return [argv]
     return [_now(keys, argv[1])]
 
 
 def _remove_by_lex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """As above. So if scores differ, the whole set is sent, which is rare: Redis calls that unspecified."""
+    """Send the whole set if its scores differ. That is rare: Redis leaves the result unspecified."""
     if keys.is_alive(argv[1]):
         members = find(keys, argv[1])
         (_, first), (_, last) = members.pick((0, len(members) - 1))
@@ -191,7 +192,7 @@ def _remove_by_lex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _expire(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """For what changes nothing but the deadline."""
+    """Rewrite a command that changes only the expiry."""
     key = argv[1]
     if not keys.is_alive(key):
         return [[b"DEL", key]]
@@ -200,7 +201,7 @@ def _expire(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _libraries(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """All of them together, as the log has them. No other text of the cluster comes here."""
+    """Send all function libraries at once, as the log does. No other system key reaches this."""
     libraries = decode_libraries(argv[3])
     if not libraries:
         return [[b"FUNCTION", b"FLUSH"]]
@@ -211,7 +212,7 @@ def _libraries(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _names_of_fields(argv: Argv) -> Sequence[bytes]:
-    """The fields that a command names, if they may expire, or depend on others that did."""
+    """Return the fields named by a command whose result depends on field expiry."""
     match argv[0].upper():
         case b"HSETNX" | b"HINCRBY" | b"HINCRBYFLOAT":
             return argv[2:3]
@@ -225,9 +226,9 @@ def _names_of_fields(argv: Argv) -> Sequence[bytes]:
 
 
 def _fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """What makes the fields as they are now.
+    """Return commands that set the named fields to their current state.
 
-    A field that has expired, and was not purged yet, is still there at a replica.
+    A field that has expired but is not purged yet still exists on a replica.
     """
     key = argv[1]
     if not keys.is_alive(key):
@@ -245,7 +246,7 @@ def _fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 
 def _field_expiry(keys: Keyspace, key: bytes, names: Sequence[bytes] | None = None) -> list[Argv]:
-    """The command that sets the deadlines of these fields, or of all, if the key has any."""
+    """Return the command that sets the expiries of these fields, or of all fields, if any."""
     value, moment = keys.held(key), keys.moment
     if moment.level < FIELD_EXPIRY_LEVEL or not next_deadlines(value):
         return []
@@ -262,18 +263,18 @@ def _spop(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
 
 
 def _geoadd(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    """Redis may compute a place in another way."""
+    """Send the scores with ZADD, because Redis may compute a geohash differently."""
     names = [member for member, _ in parse_geoadd(argv).pairs]
     scores = find(keys, argv[1]).scores(dict.fromkeys(names))
     pairs = ((Double(score).digits(), member) for member, score in scores.items())
     return [[b"ZADD", argv[1], *chain.from_iterable(pairs)]]
 
 
-# ---- What would wait -----------------------------------------------------------------------------
+# ---- Blocking commands ----
 
 
 def _pop_first(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
-    """BLPOP and its kin: the reply begins with the key."""
+    """Rewrite BLPOP, BRPOP, BZPOPMIN and BZPOPMAX, whose reply starts with the key."""
     return [[argv[0][1:], reply[0]]]
 
 
@@ -293,7 +294,7 @@ def _length(keys: Keyspace, key: bytes) -> bytes:
 
 
 def _xadd(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
-    """With the id that the entry has got. What was trimmed follows from the new length."""
+    """Send the entry's actual id, and express any trimming as the resulting length."""
     options, key = parse_xadd(argv), argv[1]
     entry = [reply, *argv[options.id_at + 1 :]]
     if trimmed := _trimmed_by_id(keys, key):
@@ -374,7 +375,7 @@ def _xautoclaim(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
 def _pending(
     keys: Keyspace, key: bytes, name: bytes, consumer: bytes, numbers: Iterable[int]
 ) -> list[Argv]:
-    """What makes a consumer group, and what it has to work on of these entries, as they are now."""
+    """Return commands that set a consumer group, and these pending entries, to their current state."""
     stream = Stream(keys, key)
     group = find_group(stream, name)
     assert group is not None
@@ -382,7 +383,7 @@ def _pending(
     for number in dict.fromkeys(numbers):
         if each := group.find(number):
             pending.append(each)
-        elif stream.entries.find(number) is None:  # deleted, and so no work any more
+        elif stream.entries.find(number) is None:  # deleted, and so no longer pending
             gone.append(format_id(number))
     found: list[Argv] = [
         [

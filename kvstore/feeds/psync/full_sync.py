@@ -1,11 +1,11 @@
-"""Whole copies of the data for replicas, as the file that Redis would write.
+"""Full sync: RDB snapshots for Redis replicas.
 
-The state is saved, and a process of its own makes the file of it, so that this node serves on. One at a time
-is made, and all replicas that need one get it. As long as the stream still has what follows it, those that
-come later get it too.
+The state is saved, and a subprocess converts it to RDB while the node keeps serving. One snapshot
+is made at a time and shared by all replicas that need it. Later replicas reuse it while the stream
+still has everything after it.
 
-Rule: a client that takes the file alone, as a backup, gets one that was begun after it had asked. So nothing is
-missing that was answered before.
+Rule: a client that wants only the file, as a backup, gets one that was started after its request.
+So it contains every write acknowledged before.
 """
 
 from __future__ import annotations
@@ -33,31 +33,31 @@ from raft.storage.disk_health import DISK_RESERVE_BYTES
 
 log = logging.getLogger(__name__)
 
-FOLDER: Final = "copy-"  # how the names of folders begin in which files are made
+FOLDER: Final = "copy-"  # the prefix of the temporary directories
 CHUNK_BYTES: Final = 256 * 1024
-# A copy is of use for so long: after that, to send what has followed may take longer than another one.
+# How long a snapshot is reused. After that, sending the backlog may take longer than a new one.
 FRESH_S: Final = 60.0
-# A replica that comes for one copy after the other waits longer each time, up to this.
+# A replica that requests full syncs repeatedly backs off exponentially, up to this.
 PAUSE_S_MAX: Final = 60.0
 _DOUBLINGS_MAX: Final = 10
-# It begins anew when it has not come for so long.
+# The backoff resets after this long without a request.
 FORGET_S: Final = 600.0
 PLACES_MAX: Final = 1000
 
 
 class CopyError(Exception):
-    """There is no copy now; the message says why. The replica will ask again."""
+    """No snapshot is available now. The replica will retry."""
 
 
 @contextmanager
 def redis_file(reader: SnapshotReader, directory: Path, dialect: Dialect) -> Iterator[Path]:
-    """The file that Redis would write of a saved state. In the end it is deleted, if it is still there.
+    """Convert a saved state to a temporary RDB file, which is deleted afterwards unless it was moved.
 
-    Raises OSError or CopyError.
+    Raises OSError or FullSyncError.
     """
-    # A process copies the state, and writes as much again. A full disk would stop all writers.
+    # The subprocess copies the state and writes as much again. A full disk would stop all writes.
     if shutil.disk_usage(directory).free < 2 * reader.size_bytes + DISK_RESERVE_BYTES:
-        raise CopyError("the disk of this node has no room for a copy")
+        raise CopyError("this node has too little free disk space for an RDB snapshot")
     with TemporaryDirectory(dir=directory, prefix=FOLDER) as folder:
         path = Path(folder) / "dump.rdb"
         if rdb_snapshot.start(reader, path, dialect).wait():
@@ -73,30 +73,30 @@ def file_without_keys(libraries: bytes | None) -> bytes:
 
 
 class WholeCopy:
-    """A file, complete when ``done`` is set."""
+    """One RDB file for full syncs, complete once ``done`` is set."""
 
     def __init__(self, number: int, stream: ReplicaStream, dialect: Dialect) -> None:
-        """From now on ``stream`` keeps what has to follow, until ``let_go``."""
-        self.number = number  # in the order in which they are begun
+        """``stream`` retains everything from its current offset until ``release``."""
+        self.number = number  # snapshots are numbered in starting order
         self.dialect = dialect
         self._stream = stream
         stream.await_from(self, stream.offset)
         self.done = threading.Event()
-        self.stream_id, self.offset = b"", 0  # where the stream goes on behind it
+        self.stream_id, self.offset = b"", 0  # the stream position that follows it
         self.size_bytes = 0
         self.made_s = 0.0
         self.trouble = ""
         self._file: BinaryIO | None = None
 
     def make(self, open_snapshot: Callable[[], SnapshotReader], directory: Path) -> None:
-        """Raises OSError, StateError or CopyError."""
+        """Write the file. Raises OSError, StateError or FullSyncError."""
         reader = open_snapshot()
         try:
             stream = reader.header.stream
             if stream is None:
                 raise CopyError("the stream for replicas has just ended")
             with redis_file(reader, directory, self.dialect) as path:
-                self._file = path.open("rb")  # it stays open as long as somebody needs it
+                self._file = path.open("rb")  # stays open while any replica needs it
         finally:
             reader.close()
         self.stream_id, self.offset = stream.stream_id, stream.end.offset
@@ -104,16 +104,15 @@ class WholeCopy:
         self.made_s = time.monotonic()
 
     def let_go(self) -> None:
-        """No other replica will get it."""
+        """Stop retaining the stream, as no further replica will get this snapshot."""
         self._stream.await_from(self, None)
 
     def check(self) -> None:
-        """Raises CopyError if it could not be made."""
         if self.trouble:
             raise CopyError(self.trouble)
 
     def fits(self, stream: ReplicaStream, least: int, dialect: Dialect) -> bool:
-        """Whether a replica can go on with this stream behind it, and its number is no lower."""
+        """Whether it is still being made, or is fresh, matches the arguments and precedes ``stream``."""
         if not self.done.is_set():
             return True
         if self.number < least or self.dialect is not dialect:
@@ -122,7 +121,7 @@ class WholeCopy:
         return is_fresh and self.stream_id == stream.id and stream.has(self.offset)
 
     def chunks(self) -> Iterator[bytes]:
-        """All its bytes. Any number of threads may read it."""
+        """Yield the file's bytes. Any number of threads may read it concurrently."""
         assert self._file is not None
         offset = 0
         while data := os.pread(self._file.fileno(), CHUNK_BYTES, offset):
@@ -131,23 +130,25 @@ class WholeCopy:
 
 
 class WholeCopies:
-    """Makes them when they are needed."""
+    """Creates RDB snapshots on demand, and caches the latest."""
 
     def __init__(self, open_snapshot: Callable[[], SnapshotReader], directory: Path) -> None:
-        """``open_snapshot`` saves the state before. The files lie in ``directory``, without a name."""
+        """``open_snapshot`` saves the state first. The files are in ``directory``, unlinked."""
         self._open_snapshot = open_snapshot
         self._directory = directory
         self._lock = threading.Lock()
         self._last: WholeCopy | None = None
-        self.count = 0  # of those that were begun
-        for folder in directory.glob(f"{FOLDER}*"):  # this node was killed while it made a copy
+        self.count = 0  # snapshots started
+        for folder in directory.glob(
+            f"{FOLDER}*"
+        ):  # left over if the node was killed during a snapshot
             shutil.rmtree(folder, ignore_errors=True)
 
     def get(self, stream: ReplicaStream | None, least: int, dialect: Dialect) -> WholeCopy:
-        """One that goes on with this stream. Raises CopyError.
+        """Return a snapshot that ``stream`` continues from. Raises FullSyncError.
 
-        If one is under way it is that, whatever its number and dialect: if they do not fit, wait for its
-        end, and ask again.
+        One in progress is returned whatever its number and dialect. If those don't fit, wait for it
+        and call again.
         """
         with self._lock:
             if stream is None:
@@ -167,7 +168,7 @@ class WholeCopies:
             return self._last
 
     def look(self) -> None:
-        """Let go of a file that is too old. Called again and again."""
+        """Release the cached snapshot once it is too old."""
         with self._lock:
             last = self._last
             if last and last.done.is_set() and time.monotonic() > last.made_s + FRESH_S:
@@ -176,7 +177,7 @@ class WholeCopies:
     def _let_go(self) -> None:
         if self._last is not None:
             self._last.let_go()
-            self._last = None  # those who still send it have it
+            self._last = None  # threads still sending it keep their reference
 
     # ---- Thread replica-copier ----
 
@@ -194,21 +195,21 @@ class WholeCopies:
 
 
 class Pace:
-    """How long replicas wait that ask for one copy after the other, by their places."""
+    """Exponential backoff, by address, for replicas that request full syncs repeatedly."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        # How many copies each has asked for, and when it got the last one.
+        # Each replica's number of full syncs, and the time of its last.
         self._seen: dict[tuple[str, int], tuple[int, float]] = {}
 
     def delay_s(self, place: tuple[str, int]) -> float:
-        """How long the next copy has to wait. Counts it."""
+        """Count a full sync request, and return how long it must wait."""
         now_s = self._clock()
         count, last_s = self._seen.pop(place, (0, now_s))
         if now_s > last_s + FORGET_S:
             count = 0
         pause_s = min(2.0 ** min(count, _DOUBLINGS_MAX) - 1, PAUSE_S_MAX)
-        # It may have gone while it waited for an earlier one.
+        # It may have disconnected while waiting for an earlier one.
         delay_s = min(max(0.0, last_s + pause_s - now_s), PAUSE_S_MAX)
         self._seen[place] = count + 1, now_s + delay_s
         if len(self._seen) > PLACES_MAX:

@@ -1,12 +1,12 @@
-"""Serves replicas of other makers: Redis, Valkey, and all tools that speak to a primary like them.
+"""Serves PSYNC to Redis and Valkey replicas, and to tools that act like one.
 
-A replica asks for the stream with PSYNC: from where it has been, at any node, or after a whole copy of the
-data. Then the thread of its connection sends what is new, some hundred times a second at most. Nobody
-waits for it.
+A replica resumes the stream from its offset, on any node, or starts with a full sync. Its
+connection's thread then sends new data, at most some hundred times a second. Replication is
+asynchronous: nothing waits for the replica.
 
-Whether there is a stream is a text of the cluster (``kvstore/state/replica_stream.py``). The first replica
-lets one begin. Nodes with replicas see to its heartbeats, and if there was none for long, the primary ends
-it.
+A system key records whether the stream exists (``kvstore/state/replica_stream.py``). The first
+replica starts it. Nodes with replicas propose its heartbeats, and the primary ends it after a long
+time without one.
 """
 
 from __future__ import annotations
@@ -38,30 +38,30 @@ from raft.requests.pending import Pending
 log = logging.getLogger(__name__)
 
 BEAT_S: Final = 10.0  # as in Redis, whose replicas give up after 60 s of silence
-# A node that does not lead leaves it to the primary for so long.
+# How long a secondary leaves the heartbeat to the primary.
 BEAT_PATIENCE_S: Final = 1.0
-# Redis lets go of its backlog after the same time without a replica.
+# Redis frees its backlog after the same time without a replica.
 IDLE_S_MAX: Final = 3600.0
 PROPOSE_PAUSE_S: Final = 2.0
 PART_BYTES: Final = 1024 * 1024
-# Between two parts of the stream. Each costs a change of threads and two system calls, and takes time
-# from the other processes of a small machine. A replica is behind by as much.
+# The pause between chunks of the stream. Each costs a thread switch and two system calls, which
+# matters on a small machine. It adds this much replication lag.
 REST_S: Final = 0.02
-HEAR_S: Final = 0.25  # how often a replica is heard
-SIGN_S: Final = 1.0  # how often one that waits gets a sign of life
+HEAR_S: Final = 0.25  # how often to read a replica's ACKs
+SIGN_S: Final = 1.0  # between newlines to a replica that waits for a full sync
 
 _ACK: Final = re.compile(rb"\$3\r\nACK\r\n\$\d+\r\n(\d{1,19})\r\n", re.IGNORECASE)
 _ACK_BYTES_MAX: Final = 64
 _DIGITS_MAX: Final = 20  # of an offset
 
-# Makes the text about the stream, with the store's lock. None: nothing has to change.
+# Computes the stream's new system key value, under the store lock. None: no change.
 NewText = Callable[[ReplicaStream | None], bytes | None]
 # What an RDB file without keys holds: see REPLCONF rdb-filter-only.
 RdbFilter = Literal["functions", "nothing"]
 
 
 class Replica:
-    """One that is attached to this node."""
+    """A Redis replica attached to this node."""
 
     def __init__(
         self,
@@ -73,21 +73,21 @@ class Replica:
         rdb_filter: RdbFilter | None = None,
         dialect: Dialect = Dialect.REDIS_7_0,
     ) -> None:
-        """``port`` is where it says that it listens."""
+        """``port`` is the replica's REPLCONF listening-port."""
         self.host, self.port = host, port
-        self.wants_only_file = wants_only_file  # as a backup
+        self.wants_only_file = wants_only_file  # it wants only the file, as a backup
         self.rdb_filter = rdb_filter
-        self.dialect = dialect  # of RDB files that it is known to read
-        self.was_warned_of = False  # in the log: it may lack the expiry of hash fields
-        self.state = "wait_bgsave"  # in Redis' words; then "send_bulk" and "online"
-        self.offset = 0  # that it has acknowledged
+        self.dialect = dialect  # the RDB format that it is known to read
+        self.was_warned_of = False  # logged that it may lose hash field expiry
+        self.state = "wait_bgsave"  # Redis' state name; later "send_bulk" and "online"
+        self.offset = 0  # the last acknowledged offset
         self.heard_s = time.monotonic()
         self.news = threading.Event()
         self._link = link
         self._rest = b""
 
     def hear(self) -> None:
-        """Take what it has said. Raises OSError if it is gone."""
+        """Read the replica's REPLCONF ACKs. Raises OSError if it has disconnected."""
         self._link.receive_now()
         while self._link.has_received:
             data = self._link.take()
@@ -101,7 +101,7 @@ class Replica:
 
 
 class Replicas:
-    """Those of this node, and the stream that all nodes write."""
+    """Serves this node's Redis replicas, and maintains the stream that all nodes write."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class Replicas:
         keep: Callable[[Callable[[], None]], bool],
         memory_bytes_max: int,
     ) -> None:
-        """``keep`` is that of the ``Gate`` for scripts, and the last one is ``--max-memory``."""
+        """``defer_if_closed`` is the ``WriteGate``'s, and ``memory_bytes_max`` is ``--max-memory``."""
         self._node = node
         self._machine = machine
         self._copies = copies
@@ -123,11 +123,10 @@ class Replicas:
         self._pace = Pace(time.monotonic)
         self.attached: tuple[Replica, ...] = ()  # replaced when it changes
         self._changing = threading.Lock()
-        # For people, and counted without a lock: whole copies that were sent, and replicas that could
-        # or could not go on where they had been.
+        # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0
         self._writer: StreamWriter | None = None
-        # The last heartbeat that was seen, and when; when something was last proposed.
+        # The last heartbeat and when it was seen, and the time of the last proposal.
         self._beat: tuple[StreamMark | None, float] = None, time.monotonic()
         self._proposed_s = 0.0
         with machine.lock:
@@ -136,11 +135,11 @@ class Replicas:
 
     @property
     def stream(self) -> ReplicaStream | None:
-        """What replicas follow now."""
+        """The current replication stream, if any."""
         return self._machine.store.stream
 
     def keep_within(self, memory_bytes_max: int) -> None:
-        """``--max-memory`` is this from now on."""
+        """Resize the stream's backlog for a new ``--max-memory``."""
         self._memory_bytes_max = memory_bytes_max
         if (stream := self.stream) is not None:
             stream.keep_within(memory_bytes_max)
@@ -148,7 +147,7 @@ class Replicas:
     # ---- The thread that applies entries, with the store's lock ----
 
     def _follow_store(self) -> None:
-        """Write the stream of the present store, if it has one."""
+        """Attach a ``StreamWriter`` to the current store, if it has a stream."""
         store = self._machine.store
         followers = [each for each in store.followers if each is not self._writer]
         self._writer = None
@@ -166,8 +165,8 @@ class Replicas:
     # ---- Threads client-N ----
 
     def serve(self, replica: Replica, argv: Argv) -> Iterator[bytes]:
-        """All that a replica gets after PSYNC or SYNC, until it has to ask again. Raises OSError."""
-        yield b""  # the replies to all earlier requests have to be sent before
+        """Yield everything that a replica gets after PSYNC or SYNC, until it must resync. Raises OSError."""
+        yield b""  # flush all earlier replies first
         with self._changing:
             self.attached = (*self.attached, replica)
         try:
@@ -200,7 +199,7 @@ class Replicas:
         yield from self._send_stream(replica, stream_id, offset)
 
     def _filtered_copy(self, rdb_filter: RdbFilter, *, with_id: bool) -> bytes:
-        """The reply with an RDB file that has no keys. No stream follows it. Raises a RaftError."""
+        """Return the reply with an RDB file that has no keys. No stream follows. Raises a RaftError."""
         self._node.read_barrier(may_follow=True)
         with self._machine.lock:
             libraries = self._machine.store.system_text(LIBRARIES)
@@ -209,7 +208,7 @@ class Replicas:
         return head + b"$%d\r\n%b" % (len(data), data)
 
     def _present_stream(self) -> ReplicaStream:
-        """The stream with all that was written until now. One begins if need be. Raises a RaftError."""
+        """Catch up and return the stream, starting one if needed. Raises a RaftError."""
         while True:
             self._node.read_barrier(may_follow=True)
             if why := self._node.stands_still:
@@ -231,12 +230,12 @@ class Replicas:
     def _send_copy(
         self, replica: Replica, *, with_id: bool
     ) -> Generator[bytes, None, tuple[bytes, int]]:
-        """Send a whole copy. Returns the stream that it belongs to, and the offset of its end."""
+        """Send an RDB snapshot. Returns the stream id and offset that follow it."""
         until_s = time.monotonic() + self._pace.delay_s((replica.host, replica.port))
         while (left_s := until_s - time.monotonic()) > 0:
             time.sleep(min(left_s, SIGN_S))
             yield from _sign_of_life(replica)
-        # SYNC is what clients say that take the file alone, and the older ones say no more.
+        # Backup clients use SYNC, and older ones give no other sign.
         needs_new = replica.wants_only_file or not with_id
         copy = yield from self._await_copy(replica, self._copies.count + 1 if needs_new else 0)
         if (stream := self.stream) is not None and not replica.wants_only_file:
@@ -269,7 +268,7 @@ class Replicas:
             )
 
     def _await_copy(self, replica: Replica, least: int) -> Generator[bytes, None, WholeCopy]:
-        """A whole copy with this number or a higher one. Raises CopyError."""
+        """Wait for a snapshot numbered at least ``min_number``. Raises FullSyncError."""
         while True:
             copy = self._copies.get(self.stream, least, replica.dialect)
             while not copy.done.wait(SIGN_S):
@@ -279,7 +278,7 @@ class Replicas:
                 return copy
 
     def _send_stream(self, replica: Replica, stream_id: bytes, offset: int) -> Iterator[bytes]:
-        """Send all from this offset on, as it comes."""
+        """Send the stream from this offset on, as it grows."""
         heard_s = 0.0
         while True:
             replica.news.clear()
@@ -304,10 +303,10 @@ class Replicas:
             else:
                 replica.news.wait(HEAR_S)
 
-    # ---- Called again and again, by one thread ----
+    # ---- Called periodically, by one thread ----
 
     def look(self) -> None:
-        """See to the heartbeats of the stream, and to its end."""
+        """Propose the stream's heartbeats, restart it after a fault, and end it when idle."""
         self._copies.look()
         stream, now_s = self.stream, time.monotonic()
         if stream is None:
@@ -333,13 +332,13 @@ class Replicas:
                 propose()
 
     def _try_to_change(self, change: NewText) -> None:
-        with suppress(RaftError):  # due at a later look, too
+        with suppress(RaftError):  # the next ``cron`` retries
             self._change(change)
 
     def _change(
         self, change: NewText, on_done: Callable[[Pending], None] = lambda pending: None
     ) -> bool:
-        """Propose another text about the stream, unless there is nothing to change. Raises a RaftError."""
+        """Propose a new value for the stream's system key, if it changes. Raises a RaftError."""
         with self._machine.lock:
             version = self._machine.store.system_version(REPLICA_STREAM)
             text = change(self._machine.store.stream)
@@ -349,7 +348,7 @@ class Replicas:
         return True
 
 
-# ---- Changes of the text about the stream --------------------------------------------------------
+# ---- Updates of the stream's system key ----
 
 
 def _begun_if_needed(stream: ReplicaStream | None) -> bytes | None:
@@ -365,17 +364,17 @@ def _ended(stream: ReplicaStream | None) -> bytes:
     return b""
 
 
-# ---- What is said on the way ---------------------------------------------------------------------
+# ---- Protocol helpers ----
 
 
 def _sign_of_life(replica: Replica) -> Iterator[bytes]:
     replica.hear()
     yield b"\n"
-    yield b""  # it is sent at once
+    yield b""  # flush
 
 
 def _asked_for(argv: Argv) -> tuple[bytes, int]:
-    """The stream that a replica knows, and how many bytes it has got of it."""
+    """Return the stream id in PSYNC, and how many of its bytes the replica has."""
     if len(argv) < 3 or not (argv[2].isdigit() and len(argv[2]) < _DIGITS_MAX):
         return b"", 0
     return argv[1], int(argv[2]) - 1

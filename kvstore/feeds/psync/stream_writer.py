@@ -1,11 +1,11 @@
-"""Writes the stream for replicas: what each command of the log has changed.
+"""Appends the effects of each applied command to the replication stream.
 
-Rule 1: a replica is in database 0 wherever an entry of the log ends. So one that begins there after a
-whole copy needs no SELECT first.
-Rule 2: what belongs together stands between MULTI and EXEC. A replica that is cut off within it does all of
-that again, or nothing.
+Rule 1: database 0 is selected at the end of every log entry, so a replica needs no SELECT after a
+full sync.
+Rule 2: atomic changes are wrapped in MULTI and EXEC. A replica that disconnects in between applies
+all of them or none.
 
-Called by the thread that applies entries, which holds the store's lock.
+Called by the apply thread, which holds the store lock.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ def _select(database: int) -> bytes:
 
 
 class StreamWriter(Follower):
-    """Follows a store that has a stream."""
+    """An ``ApplyObserver`` that writes a store's replication stream."""
 
     def __init__(
         self, store: KeyValueStore, stream: ReplicaStream, on_news: Callable[[], None]
     ) -> None:
-        """``on_news`` is called when there may be more, without the store's lock."""
+        """``on_new_data`` is called, without the store lock, when the stream may have grown."""
         self._effects = Effects(store)
         self._stream = stream
         self._on_news = on_news
-        self._depth = 0  # of transactions within each other
-        self._group: list[bytes] = []  # commands that belong together
+        self._depth = 0  # of nested transactions
+        self._group: list[bytes] = []  # the commands of the current atomic change
 
     def on_other_state(self) -> None:
-        """The other state has a stream and a writer of its own. Nobody may go on with this one."""
+        """Invalidate this stream: the new store has its own stream and writer."""
         self._stream.has_fault = True
 
     def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
@@ -53,7 +53,7 @@ class StreamWriter(Follower):
     def on_command(
         self, index: int, database: int, argv: Argv, reply: Reply, touched: Touched
     ) -> None:
-        if self._stream.has_fault:  # it may fail at each of them
+        if self._stream.has_fault:  # or every command might fail again
             return
         commands = [*map(encode_request, self._effects.commands(database, argv, reply, touched))]
         if database and commands:

@@ -1,6 +1,6 @@
-"""What clients hear in CLIENT TRACKING: the keys that they have to drop.
+"""Encoding of CLIENT TRACKING invalidation messages.
 
-No I/O. ``kvstore/feeds/tracking/tracker.py`` says when.
+No I/O. ``kvstore/feeds/tracking/tracker.py`` decides when they are sent.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Drops = Sequence[Sequence[bytes] | None]  # the keys of each message; None: ever
 
 
 class Listener(Protocol):
-    """A client as far as it matters for what it is told."""
+    """The client properties that determine an invalidation's format."""
 
     protocol: int
 
@@ -28,22 +28,24 @@ class Listener(Protocol):
 
 
 def drops_of(cache: Cache, ended: Mapping[bytes, object] | None) -> Drops:
-    """Messages for these keys; None: for everything."""
+    """Group invalidated keys into messages. None invalidates everything."""
     if ended is None:
         return [None]
-    # redis-py expects one key in each message, unless it has asked for all changes.
+    # redis-py expects one key per message, except in broadcast mode.
     return _by_prefix(cache, ended) if cache.mode.broadcasts else [[key] for key in ended]
 
 
 def _by_prefix(cache: Cache, keys: Iterable[bytes]) -> Drops:
-    """These keys in order, in a list for each prefix. None of them has two: prefixes do not overlap."""
+    """Sort the keys and group them by prefix. Prefixes don't overlap, so each key has only one."""
     prefixes = cache.mode.prefixes
     groups = groupby(sorted(keys), key=lambda key: bisect_right(prefixes, key))
     return [[*group] for _, group in groups]
 
 
 def encode_drops(drops: Drops, listener: Listener, *, for_others: bool) -> bytes:
-    """These messages; b"" if it can't hear them. RESP2 has them for subscribers who listen for others."""
+    """Encode the messages, or return b"" if the client can't get them: RESP2 needs a subscribed
+    redirect target.
+    """
     if listener.protocol == 3:
         words = [b"invalidate"]
     elif for_others and listener.is_subscribed:

@@ -1,12 +1,13 @@
-"""CLIENT TRACKING REDIRECT to a client of another node, its *target*.
+"""CLIENT TRACKING REDIRECT to a client on another node, the *target*.
 
-What the target has to hear travels as notices, and those can be lost. A lost one would leave a cache wrong for ever.
-So both nodes say again and again which redirections they know, and how many messages there were.
+Invalidations travel as app messages, which can be lost, and a lost one would leave a cache stale
+forever. So both nodes send heartbeats that list their redirections and message counts.
 
-Rule 1: a redirection ends if a message is missing, or if the other node is gone, silent, or does not know it.
-Rule 2: then the target's node cuts off the target. Whoever caches by what it hears there drops everything, as after
-  any end of that connection.
-Rule 3: the readers' node tells its clients that they have lost their target.
+Rule 1: a redirection ends if a message is missing, or if the other node is gone, silent, or does
+not know it.
+Rule 2: the target's node then disconnects the target. Clients that rely on it flush their caches,
+as after any loss of that connection.
+Rule 3: the tracking clients' node tells them that the redirect is broken.
 """
 
 from __future__ import annotations
@@ -29,25 +30,25 @@ from raft.node import RaftNode
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 0.2  # between two looks, at least
-STEP_S_MAX: Final = 1.0  # a longer time between two looks is this node's own sleep
-# As in Raft's own messages. If there is more to drop, the target drops everything.
+LOOK_S: Final = 0.2  # the minimum interval
+STEP_S_MAX: Final = 1.0  # a longer gap between heartbeats means that this node was suspended
+# The same limit as for Raft's messages. A larger invalidation becomes a full flush.
 NOTICE_BYTES_MAX: Final = 1 << 20
 
-# The first words of notices.
+# The app message types.
 _DROP: Final = b"DROP"
 _KNOWN: Final = b"REDIRECTIONS"
 _ENDED: Final = b"REDIRECTIONS-ENDED"
 
 
 class End(Protocol):
-    """This end of a connection."""
+    """A client socket that can be closed."""
 
     def cut_off(self) -> None: ...
 
 
 class Target(Listener, Protocol):
-    """A client of this node that is told what others have to drop."""
+    """A local client that receives invalidations on behalf of others."""
 
     id: int
     takes_pushes: bool
@@ -63,17 +64,17 @@ class Target(Listener, Protocol):
 
 @dataclass
 class _Redirection:
-    """One in which this node takes part."""
+    """One end of a redirection between this node and another."""
 
-    name: bytes  # the target's id, and a word that no other has
+    name: bytes  # the target's id and a random token
     member_id: MemberId  # of the other node
-    heard_s: float  # when that one has spoken of it last
-    count: int = 0  # of the messages
-    owes_all: bool = False  # the target could not be told something: it has to drop everything
+    heard_s: float  # from the other node
+    count: int = 0  # invalidation messages so far
+    owes_all: bool = False  # the target missed a message, so it must drop everything
 
 
 class Redirects:
-    """Those from this node to others, and from others to this one."""
+    """The redirections from this node to others, and from others to this node."""
 
     def __init__(
         self,
@@ -84,21 +85,21 @@ class Redirects:
         lock: threading.Lock,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """``find`` gives a client of this node. ``lose`` is called with the id of a target at another one that is lost."""
+        """``find`` looks up a local client. ``on_target_lost`` gets the id of a lost remote target."""
         self._node = node
         self._find_target = find
         self._lose = lose
         self._clock = clock
         self._looked_s = clock()
-        self._now_s = 0.0  # how long this node was awake
-        self._beginning = threading.Lock()  # held while another node is asked
-        self._begun = b""  # the name that it was asked about
+        self._now_s = 0.0  # time that excludes suspensions of this node
+        self._beginning = threading.Lock()  # held while the peers are queried
+        self._begun = b""  # the redirection being set up
         self._lock = lock  # guards the two below
-        self._away: dict[int, _Redirection] = {}  # from this node, by the target's id
-        self._here: dict[int, dict[bytes, _Redirection]] = {}  # to it, and by their names
-        # Targets of this node's clients. It takes a while to forget what they were told, so ``look`` does it.
+        self._away: dict[int, _Redirection] = {}  # by target id
+        self._here: dict[int, dict[bytes, _Redirection]] = {}  # by target id and name
+        # Lost remote targets. Clearing their clients' keys is slow, so ``cron`` does it.
         self._lost: deque[int] = deque()
-        # What other nodes say, by its first word.
+        # The handlers of app messages, by type.
         self.heard: Mapping[bytes, Callable[..., None]] = {
             _DROP: self._hear_drop,
             _KNOWN: self._hear_known,
@@ -108,9 +109,9 @@ class Redirects:
     # ---- A client's thread ----
 
     def begin(self, target_id: int, ask: Callable[[bytes], MemberId | None]) -> bool:
-        """Have this client of another node told what clients of this one have to drop.
+        """Set up a redirection to a client on another node. Returns False if no node has it.
 
-        ``ask`` gets the name for this, and returns whose client it is. False: nobody has it.
+        ``ask`` takes the redirection's name and returns the member that has the client.
         """
         with self._beginning:
             if target_id in self._away:
@@ -129,7 +130,7 @@ class Redirects:
     # ---- Thread for-other-nodes ----
 
     def accept(self, name: bytes, member_id: MemberId) -> bool:
-        """Tell a client of this node for clients of that one from now on. False: it is not here."""
+        """Accept a redirection from a member to a local client. Returns False if the client is not here."""
         target_id = _target_id(name)
         with self._lock:
             redirection = _Redirection(name, member_id, self._now_s)
@@ -143,28 +144,28 @@ class Redirects:
     # ---- Any thread ----
 
     def has_target(self, target_id: int) -> bool:
-        """Whether a client of this node is told for those of others."""
+        """Whether a local client is the target of another node's redirection."""
         return target_id in self._here
 
     def target_left(self, target_id: int) -> None:
-        """Its connection has ended."""
+        """End the redirections to a client that has disconnected."""
         with self._lock:
             redirections = self._here.pop(target_id, {})
         for each in redirections.values():
             self._tell(each.member_id, _ENDED, each.name)
 
     def look(self) -> None:
-        """Tell the other nodes what is known here, and end what they do not speak of. Called again and again."""
+        """Send heartbeats, and end the redirections whose peer has gone silent."""
         passed_s = self._clock() - self._looked_s
         if passed_s < LOOK_S:
             return
         self._looked_s += passed_s
         self._now_s += min(passed_s, STEP_S_MAX)
-        # As long as a node may take to notice that it hears no primary (docs/adr/0025).
+        # As long as a node may take to notice that it has no primary (docs/adr/0025).
         since_s = self._now_s - 2 * self._node.config.election_timeout_max_s
         me, ended = self._node.identity.member_id.encode(), list[bytes]()
         known: defaultdict[MemberId, list[bytes]] = defaultdict(list)
-        with self._lock:  # so that no message goes between the count and this notice
+        with self._lock:  # so that no invalidation comes between the count and the heartbeat
             for each in (
                 *self._away.values(),
                 *chain.from_iterable(map(dict.values, self._here.values())),
@@ -196,17 +197,19 @@ class Redirects:
             if is_away:
                 self._lost.append(target_id)
             elif its is not None and (target := self._find_target(target_id)) is not None:
-                log.warning("a client is cut off: it may have missed what others have to drop")
+                log.warning("a client is cut off: it may have missed redirected invalidations")
                 target.link.cut_off()
 
     # ---- Thread raft-loop ----
 
     def _hear_drop(self, name: bytes, count: bytes, text: bytes) -> None:
-        drops = decode_words(text)[1] if text else [None]  # if that fails, this message is missing
+        drops = (
+            decode_words(text)[1] if text else [None]
+        )  # if decoding fails, the message counts as missing
         with self._lock:
             its = self._find(name)
             if its is None:
-                return  # the other node learns that when it speaks of this again
+                return  # the other node finds out at its next heartbeat
             its.count += 1
             is_next = its.count == int(count)
             if is_next and (target := self._find_target(_target_id(name))) is not None:
@@ -215,7 +218,7 @@ class Redirects:
             self._end([name])
 
     def _hear_known(self, sender: bytes, *words: bytes) -> None:
-        """Another node knows these, each with the number of its messages."""
+        """Check a peer's (name, message count) pairs, and end the redirections that don't match."""
         ended = []
         with self._lock:
             for name, count in zip(words[::2], words[1::2], strict=True):
@@ -231,21 +234,21 @@ class Redirects:
     # ---- Caller holds the lock ----
 
     def has_away(self, target_id: int) -> bool:
-        """Whether a client of another node is told for those of this one."""
+        """Whether this node redirects to that client on another node."""
         return target_id in self._away
 
     def tell(self, target_id: int, drops: Drops) -> None:
-        """Let the target's node tell it this."""
+        """Send invalidations to the target's node."""
         away = self._away[target_id]
         keys = [each for each in drops if each is not None]
         text = encode_words(0, keys) if len(keys) == len(drops) else b""
         away.count += 1
-        # If it is lost, the other node misses it soon.
+        # If the message is lost, the other node soon notices the gap.
         text = text if len(text) <= NOTICE_BYTES_MAX else b""
         self._tell(away.member_id, _DROP, away.name, b"%d" % away.count, text)
 
     def tell_what_waits(self, target: Target) -> None:
-        """This client can be told something now."""
+        """Send a full flush to a target that missed messages before it could receive pushes."""
         for each in self._here.get(target.id, {}).values():
             if each.owes_all:
                 self._push(each, target, [None])

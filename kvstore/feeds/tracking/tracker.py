@@ -1,14 +1,15 @@
-"""Client-side caching (CLIENT TRACKING): clients hear when what they have read changes.
+"""Client-side caching (CLIENT TRACKING): invalidates the keys that clients have read.
 
-A client keeps what it reads, and this node notes the keys. It follows the state, as
-``kvstore/state/apply_observers.py`` says, and tells the client of each change that it applies.
+This node records the keys that a tracking client reads. It observes the applied log
+(``kvstore/state/apply_observers.py``) and sends an invalidation for each change.
 
-Rule 1: a client is noted for a key before it reads it.
-Rule 2: from then on it is told nothing until the reply is sent. So it never keeps a value that was
-replaced after the read. If that happened before the read, it drops a new value, and reads it again.
+Rule 1: a key is tracked before the client reads it.
+Rule 2: invalidations are then held until the reply is sent. So a client never keeps a value that
+was replaced after the read. If the change came before the read, it needlessly drops a fresh value
+and reads it again.
 
-So it does not matter where a read takes place: in the store, in the log, or in a script.
-``kvstore/feeds/tracking/tracking_table.py`` knows who is noted for what.
+So it does not matter whether a read runs in the store, the log or a script.
+``kvstore/feeds/tracking/tracking_table.py`` maps keys to clients.
 """
 
 from __future__ import annotations
@@ -29,21 +30,21 @@ from kvstore.protocol.resp import encode_push
 from kvstore.state.apply_observers import Follower
 from raft.node import RaftNode
 
-KEYS_TOGETHER_MAX: Final = 1000  # that are noted or forgotten under one hold of the lock
-# By these the log deletes keys for itself, though a client may have brought the entry.
+KEYS_TOGETHER_MAX: Final = 1000  # keys tracked or untracked per hold of the lock
+# Deletions that no client made, although they may be in a client's entry.
 _OF_THE_LOG: Final = frozenset((b"EVICT", b"PURGE"))
 
 
 class Reader(Listener, Protocol):
-    """A client that can keep what it reads."""
+    """A client that can use CLIENT TRACKING."""
 
-    cache: Cache | None  # None: it keeps nothing
+    cache: Cache | None  # None: tracking is off
 
     def push(self, message: bytes) -> None: ...
 
 
 class State(Protocol):
-    """The part of a ``StoreMachine`` that is needed here."""
+    """The part of ``StoreMachine`` that this module needs."""
 
     def follow(self, follower: Follower) -> None: ...
 
@@ -51,23 +52,23 @@ class State(Protocol):
 
 
 class Tracking:
-    """All clients of this node that keep what they read."""
+    """Sends invalidations to this node's tracking clients."""
 
     def __init__(self, state: State, node: RaftNode, find: Callable[[int], Target | None]) -> None:
-        """``find`` gives the client with this id, if it is at this node."""
+        """``find`` looks up a local client by id."""
         self._state = state
         self._find = find
-        # Held while the first client comes or the last one leaves. Taken before the store lock.
+        # Held while the first client starts or the last one stops. Taken before the store lock.
         self._switch = threading.Lock()
-        # Guards all below with the clients' ``Cache``, and is held while they are told something. Taken
-        # after the store lock.
+        # Guards the fields below and each ``ClientCache``, and is held while sending. Taken after
+        # the store lock.
         self.lock = threading.Lock()
         self.table = TrackingTable()
         self._readers: dict[Cache, Reader] = {}
-        self._targets: Counter[int] = Counter()  # who is told for others: how many, by id
-        self._changed: dict[Cache, None] = {}  # who has to hear of what is being applied
-        self._has_ended_all = False  # nobody can have got anything since ``end_all``
-        # Clients of other nodes that are told for those of this one, and the other way round.
+        self._targets: Counter[int] = Counter()  # by target id: how many clients redirect to it
+        self._changed: dict[Cache, None] = {}  # clients to notify of the entries being applied
+        self._has_ended_all = False  # nothing can have been read since ``invalidate_all``
+        # Redirections to and from other nodes.
         self.redirects = Redirects(node, find, self._lose, lock=self.lock)
 
     def __len__(self) -> int:
@@ -76,7 +77,7 @@ class Tracking:
     # ---- The client's own thread ----
 
     def start(self, reader: Reader, mode: Mode) -> None:
-        """From now on it keeps what it reads."""
+        """Turn tracking on for a client, or change its mode."""
         with self._switch:
             if not self._readers:
                 self._state.follow(self)
@@ -87,7 +88,7 @@ class Tracking:
                 self._set_mode(cache, mode)
 
     def stop(self, reader: Reader) -> None:
-        """It keeps nothing any more."""
+        """Turn tracking off for a client."""
         cache = reader.cache
         if cache is None:
             return
@@ -101,7 +102,6 @@ class Tracking:
         self._forget_all(cache)
 
     def _forget_all(self, cache: Cache) -> None:
-        """It is noted for nothing any more."""
         keys = [*cache.keys]
         for start in range(0, len(keys), KEYS_TOGETHER_MAX):
             with self.lock:
@@ -110,12 +110,12 @@ class Tracking:
     def _set_mode(self, cache: Cache, mode: Mode) -> None:
         self._targets[cache.mode.redirect] -= 1
         self._targets[mode.redirect] += 1
-        self._targets = +self._targets  # without those that are told nothing any more
+        self._targets = +self._targets  # drop zero counts
         self.table.set_mode(cache, mode)
         cache.has_lost_target = False
 
     def begin_reply(self, cache: Cache, keys: Iterable[bytes] = ()) -> None:
-        """The client is about to read these keys, or to write: it is told nothing until ``end_reply``."""
+        """Track the keys about to be read, and hold the client's invalidations until ``end_reply``."""
         with self.lock:
             cache.awaits_reply, self._has_ended_all = True, False
         left = iter(() if cache.mode.broadcasts else keys)
@@ -124,36 +124,41 @@ class Tracking:
                 self._tell(self.table.note(cache, part))
 
     def end_cache(self, cache: Cache) -> None:
-        """Let the client drop everything after its reply."""
+        """Make the client flush its whole cache after its reply."""
         with self.lock:
             cache.end_all()
 
     def own_entries(self, cache: Cache, entries: range) -> None:
-        """These entries of the log have nothing but what the client has written."""
+        """For NOLOOP, drop the invalidations caused by these entries, which hold only the client's
+        writes.
+        """
         if cache.mode.no_loop:
             with self.lock:
                 cache.spare(entries)
 
     def take_messages(self, cache: Cache) -> bytes:
-        """What the client is told together with its reply: so it knows before it asks again."""
+        """Return the invalidations to send with the reply, so that they precede the client's next
+        request.
+        """
         if cache.mode.redirect or not cache.has_ended:
             return b""
         with self.lock:
             return self._messages(cache, self._readers[cache])
 
     def end_reply(self, cache: Cache) -> None:
-        """All replies are sent."""
+        """Stop holding invalidations, now that all replies are sent."""
         cache.awaits_reply = False
-        if cache.has_ended:  # else whoever ends something from now on tells it
+        if cache.has_ended:  # otherwise the next invalidation is sent by whoever causes it
             with self.lock:
                 self._tell([cache])
 
     # ---- Any thread ----
 
     def limit_keys(self, keys_max: int) -> None:
-        """Keep no more keys than this; 0: any number. It takes no long time: the log waits for it.
+        """Limit the number of tracked keys; 0 means no limit. Must be quick, as the log waits for it.
 
-        If many have to go, all do, and clients drop everything. One by one that takes seconds.
+        If many keys are over the limit, all caches are flushed: evicting them one by one takes
+        seconds.
         """
         with self.lock:
             self.table.keys_max = keys_max
@@ -164,42 +169,42 @@ class Tracking:
                 self._tell(self.table.make_room())
 
     def is_target(self, client: Target) -> bool:
-        """Whether this client is told what another one has to drop."""
+        """Whether the client is a redirect target."""
         return client.id in self._targets or self.redirects.has_target(client.id)
 
     def tell_target(self, target: Target) -> None:
-        """This client can be told something now, and there may be something already."""
+        """Send any waiting invalidations to a target that can now receive pushes."""
         if self.is_target(target):
             with self.lock:
                 self._tell(c for c in self._readers if c.mode.redirect == target.id)
                 self.redirects.tell_what_waits(target)
 
     def target_left(self, target: Target) -> None:
-        """Its connection has ended. What it was told last for others may not have arrived."""
+        """Handle a target's disconnect. Its last invalidations may not have arrived."""
         self.redirects.target_left(target.id)
         self._lose(target.id)
 
     def _lose(self, target_id: int) -> None:
-        """Nobody hears any more what was told this client."""
+        """Invalidate the caches of all clients that redirect to a lost target."""
         if target_id in self._targets:
             with self.lock:
                 caches = [c for c in self._readers if c.mode.redirect == target_id]
             for cache in caches:
-                self._forget_all(cache)  # it is told once, and not again with the next change
+                self._forget_all(cache)  # notify once, not again at the next change
             with self.lock:
                 for cache in caches:
                     cache.end_all()
                 self._tell(caches)
 
     def end_all(self) -> None:
-        """This node may have missed changes: let all clients drop what they have."""
+        """Flush all clients' caches, because this node may have missed changes."""
         with self.lock:
             if not self._has_ended_all:
                 self._has_ended_all = True
                 self._end_all()
                 self._tell(self._readers)
 
-    # ---- The thread that applies: see ``Follower`` ----
+    # ---- The apply thread: see ``ApplyObserver`` ----
 
     def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
         with self.lock:
@@ -218,7 +223,7 @@ class Tracking:
             self._changed.update(dict.fromkeys(changed))
 
     def on_transaction(self, *, begins: bool) -> None:
-        """A client is told of each key by itself."""
+        """Nothing to do: keys are invalidated individually."""
 
     def on_other_state(self) -> None:
         with self.lock:
@@ -240,7 +245,7 @@ class Tracking:
             cache.end_all()
 
     def _tell(self, caches: Iterable[Cache]) -> None:
-        """Tell these clients what they have to drop, but for those that wait for a reply."""
+        """Send these clients' pending invalidations, except to those that await a reply."""
         for cache in caches:
             reader = self._readers.get(cache)
             if reader is None or cache.awaits_reply or not cache.has_ended:
@@ -261,14 +266,14 @@ class Tracking:
             listener.push(messages)
 
     def _lose_target(self, cache: Cache, reader: Reader) -> None:
-        """Whoever was told instead of this client is gone."""
+        """Discard a client's invalidations, and tell it that its redirect target is gone."""
         self.table.take_ended(cache)
         cache.has_lost_target = True
         if reader.protocol == 3:
             reader.push(encode_push([b"tracking-redir-broken", cache.mode.redirect], 3))
 
     def _messages(self, cache: Cache, listener: Listener) -> bytes:
-        """What a client has to drop, as this one is told it."""
+        """Take a cache's pending invalidations, encoded for ``listener``."""
         if not cache.has_ended:
             return b""
         drops = drops_of(cache, self.table.take_ended(cache))

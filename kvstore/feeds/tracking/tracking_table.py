@@ -1,10 +1,10 @@
-"""Which clients have to hear that a key has changed: those that may have it in their caches.
+"""The tracking table: maps each key to the clients that may have cached it.
 
-A client is *noted* for the keys that it reads. It hears of the next change of such a key, and then has
-to read it again. In broadcast mode it hears of every change of a key that begins with its prefix.
-Databases do not matter, as in Redis: keys of the same name count as one.
+A client is tracked for the keys that it reads. It gets one invalidation at a key's next change, and
+must then read the key again. In broadcast mode it gets one for every change under its prefixes. As
+in Redis, keys of the same name in different databases count as one.
 
-Pure. ``kvstore/feeds/tracking/tracker.py`` tells the clients.
+No I/O. ``kvstore/feeds/tracking/tracker.py`` sends the invalidations.
 """
 
 from __future__ import annotations
@@ -13,57 +13,55 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-KEYS_MAX: Final = 1_000_000  # as by default in Redis
-KEYS_BYTES_MAX: Final = 64 << 20  # of their names: clients may ask for long ones that do not exist
-# Of what a client has to drop and can't be told yet. If it is more, it drops everything.
+KEYS_MAX: Final = 1_000_000  # Redis' default
+KEYS_BYTES_MAX: Final = 64 << 20  # of key names: clients may read long ones that do not exist
+# The most pending invalidations per client. Beyond that, its whole cache is flushed.
 ENDED_MAX: Final = 10_000
-# Stands for the log entry if something has changed that no client has written.
+# Stands in for the log index of a change that no client wrote.
 NO_CLIENT: Final = 0
 
 
 class Mode(NamedTuple):
-    """What a client has said with CLIENT TRACKING ON."""
+    """The options of CLIENT TRACKING ON."""
 
-    redirect: int = 0  # the id of the client that is told instead; 0: there is none
+    redirect: int = 0  # the redirect target's client id, or 0
     broadcasts: bool = False
-    prefixes: tuple[bytes, ...] = ()  # in order
+    prefixes: tuple[bytes, ...] = ()  # sorted
     opts_in: bool = False
     opts_out: bool = False
     no_loop: bool = False
 
 
 class Cache:
-    """What this node knows of the cache of one client."""
+    """The server's view of one client's cache."""
 
     def __init__(self) -> None:
         self.mode = Mode()
-        self.keys: set[bytes] = set()  # for which it is noted
-        # What it has to drop, each with the first and the last log entry that has changed it,
+        self.keys: set[bytes] = set()  # the tracked keys
+        # Pending invalidations, each with the first and last log index that changed the key.
         self.ended: dict[bytes, tuple[int, int]] = {}
-        self.has_all_ended = False  # or everything.
-        self.awaits_reply = False  # until it is sent, the client is told nothing
-        self.has_lost_target = False  # nobody is told what it has to drop
-        self.is_choosing = False  # it has said CLIENT CACHING about its next request
+        self.has_all_ended = False  # everything is invalid
+        self.awaits_reply = False  # invalidations are held until the reply is sent
+        self.has_lost_target = False  # its redirect target is gone
+        self.is_choosing = False  # CLIENT CACHING applies to its next command
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has to drop anything."""
         return self.has_all_ended or bool(self.ended)
 
     def end(self, key: bytes, index: int) -> None:
-        """Entry ``index`` has changed this key."""
+        """Queue an invalidation for a key that entry ``index`` changed."""
         first, last = self.ended.get(key, (index, index))
         self.ended[key] = min(first, index), max(last, index)
         if len(self.ended) > ENDED_MAX:
             self.end_all()
 
     def end_all(self) -> None:
-        """It has to drop everything."""
         self.has_all_ended = True
         self.ended.clear()
 
     def spare(self, entries: range) -> None:
-        """The client has written all of these entries itself, and wants to hear of others' alone."""
+        """For NOLOOP, drop the invalidations caused only by these entries, which the client wrote."""
         own = [key for key, ends in self.ended.items() if all(end in entries for end in ends)]
         for key in own:
             del self.ended[key]
@@ -73,17 +71,17 @@ Caches = tuple[Cache, ...]
 
 
 class TrackingTable:
-    """The caches of all clients of this node, by what is in them."""
+    """Maps keys and prefixes to the caches of this node's clients."""
 
     def __init__(self) -> None:
         self.keys_max = KEYS_MAX  # 0: there is no limit
-        self.noted: dict[bytes, Caches] = {}  # by key, the one that was noted first first
-        self.items_count = 0  # pairs of a key and a client that is noted for it
-        self.prefixes: dict[bytes, Caches] = {}  # of those in broadcast mode
+        self.noted: dict[bytes, Caches] = {}  # by key, oldest first
+        self.items_count = 0  # (key, client) pairs
+        self.prefixes: dict[bytes, Caches] = {}  # for broadcast mode
         self._bytes = 0  # of the keys
 
     def set_mode(self, cache: Cache, mode: Mode) -> None:
-        """From now on it hears of changes as this mode says. What it is noted for stays."""
+        """Change a client's mode and prefixes. Its tracked keys stay."""
         for prefix in cache.mode.prefixes:
             caches = _without(cache, self.prefixes.pop(prefix))
             if caches:
@@ -93,7 +91,7 @@ class TrackingTable:
             self.prefixes[prefix] = (*self.prefixes.get(prefix, ()), cache)
 
     def note(self, cache: Cache, keys: Iterable[bytes]) -> Sequence[Cache]:
-        """It is about to get these keys. Returns who has to hear that others had to make room."""
+        """Track keys that a client is about to read. Returns the caches invalidated by eviction."""
         for key in keys:
             if key not in cache.keys:
                 caches = self.noted.get(key, ())
@@ -104,24 +102,24 @@ class TrackingTable:
         return self.make_room()
 
     def make_room(self) -> Sequence[Cache]:
-        """Forget the oldest keys if there are too many. Returns who has to hear of that."""
+        """Evict the oldest keys while over the limit. Returns the caches invalidated by that."""
         ended: list[Cache] = []
         while len(self.noted) > self.keys_max > 0 or self._bytes > KEYS_BYTES_MAX:
-            # Several at a time: to find the first key of a dict takes long if many before it are gone.
+            # Evict in batches: finding a dict's first key is slow after many deletions at the
+            # front.
             excess = len(self.noted) - (self.keys_max or len(self.noted))
             for old in [*islice(self.noted, max(excess, 1 + self.keys_max // 1000))]:
                 ended += self._end(old, NO_CLIENT)
         return ended
 
     def forget(self, cache: Cache, keys: Iterable[bytes]) -> None:
-        """It is noted for these no longer."""
         for key in keys:
             if key in cache.keys:
                 cache.keys.discard(key)
                 self._keep(key, _without(cache, self.noted[key]))
 
     def change(self, keys: Iterable[bytes], index: int) -> Sequence[Cache]:
-        """Entry ``index`` has changed these keys. Returns who has to hear of it, some maybe twice."""
+        """Invalidate the keys that entry ``index`` changed. Returns the affected caches, with duplicates."""
         ended: list[Cache] = []
         for key in keys:
             if key in self.noted:
@@ -134,14 +132,14 @@ class TrackingTable:
         return ended
 
     def clear(self) -> None:
-        """Nobody is noted for anything."""
+        """Untrack all keys."""
         for cache in {cache for caches in self.noted.values() for cache in caches}:
             cache.keys.clear()
         self.noted.clear()
         self.items_count = self._bytes = 0
 
     def take_ended(self, cache: Cache) -> Mapping[bytes, object] | None:
-        """What a client has to drop now; None: everything."""
+        """Take a client's pending invalidations. None means a full flush."""
         ended, cache.ended = cache.ended, {}
         if cache.has_all_ended:
             cache.has_all_ended = False
@@ -151,9 +149,9 @@ class TrackingTable:
         return ended
 
     def _end(self, key: bytes, index: int) -> Caches:
-        """Who was noted for a key. All have to drop it."""
+        """Invalidate a key in all caches that track it, and return them."""
         caches = self.noted[key]
-        # Who may have written this itself stays noted, for it may keep what it has written.
+        # A NOLOOP client may have written the key itself and cached the value, so it stays tracked.
         self._keep(key, tuple(c for c in caches if c.mode.no_loop) if index != NO_CLIENT else ())
         for cache in caches:
             cache.end(key, index)
@@ -162,7 +160,7 @@ class TrackingTable:
         return caches
 
     def _keep(self, key: bytes, caches: Caches) -> None:
-        """Of those who are noted for a key, only these are left."""
+        """Reduce the caches that track a key to these."""
         self.items_count -= len(self.noted[key]) - len(caches)
         if caches:
             self.noted[key] = caches

@@ -1,4 +1,4 @@
-"""``/changes`` of ``--http-port``: what changes of some keys, as server-sent events."""
+"""``GET /changes``: a stream of key changes as server-sent events."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def answer(request: HttpRequest, query: str) -> None:
     except RefusedError as error:
         if error.status != HTTPStatus.SERVICE_UNAVAILABLE or not last_id:
             raise
-        # A browser that comes back would give up for ever after any other status.
+        # A reconnecting browser gives up permanently after any status but 200.
         request.wfile.write(b"%b: %b\n\n" % (STREAM_HEADERS, str(error).encode()))
 
 
 def _asked(client: Client, query: str, last_id: str) -> tuple[list[bytes], int | None]:
-    """The patterns, and after which revision; None: from now on. Raises RefusedError."""
+    """Return the key patterns and the starting revision (None: now). Raises HttpError."""
     try:
         fields = parse_qs(
             query, keep_blank_values=True, errors="surrogateescape", max_num_fields=1000
@@ -50,7 +50,7 @@ def _asked(client: Client, query: str, last_id: str) -> tuple[list[bytes], int |
             raise ValueError("say which keys, such as /changes?keys=config:*")
         for name, values in fields.items():
             if name not in ("since", "database") or len(values) > 1:
-                raise ValueError(f"{name}= is unknown, or stands there twice")
+                raise ValueError(f"{name}= is unknown, or is given twice")
         number = parse_database(fields.get("database", ["0"])[0].encode())
         client.database = client.service.store.databases.check(number)
         since = last_id or fields.get("since", [None])[0]
@@ -60,7 +60,7 @@ def _asked(client: Client, query: str, last_id: str) -> tuple[list[bytes], int |
 
 
 def _follow(request: HttpRequest, client: Client, patterns: list[bytes], since: int | None) -> None:
-    """Tell changes until the client leaves. Raises RefusedError."""
+    """Stream changes until the client disconnects. Raises HttpError."""
     service = request.service
     client.outbox = Outbox(request.connection, service.replies)
     begun: list[tuple[Watcher, int]] = []
@@ -75,7 +75,7 @@ def _follow(request: HttpRequest, client: Client, patterns: list[bytes], since: 
         service.access.check_listener(client)
         while _is_there(request):
             pass
-    except KVError as late:  # it read so slowly that changes were forgotten meanwhile
+    except KVError as late:  # the client read so slowly that changes were dropped from the history
         client.outbox.send(encode_error(Form.EVENTS, late))
     finally:
         client.stop_listening()
@@ -83,7 +83,7 @@ def _follow(request: HttpRequest, client: Client, patterns: list[bytes], since: 
 
 
 def _is_there(request: HttpRequest) -> bool:
-    """False: the client has left. This waits as long as the socket does."""
+    """Whether the client is still connected. Blocks for up to the socket's timeout."""
     try:
         return bool(request.connection.recv(1024))
     except TimeoutError:

@@ -1,15 +1,16 @@
-"""``POST /command`` of ``--http-port``: one request as a JSON list of words, and its answer.
+"""``POST /command``: runs one command, given as a JSON list of arguments.
 
-Rule 1: whoever asks is a client like those of the other port, until the answer is read. So it can be seen and
-ended by CLIENT, and takes no place of those who ask whether this node lives.
-Rule 2: what a command came to has status 200, and so have its errors: see ``kvstore/protocol/json_reply.py``.
-After any other status nothing was done.
-Rule 3: nothing stands between a command that was done and its answer: that may have any length, and is
-made while it is sent.
-Rule 4: an element for which a client has waited goes back if the client ends without having read the answer
-(``kvstore/feeds/blocking/pop_acks.py``). It has STALL_S to read that and close the connection.
+Rule 1: until it has read the response, the caller is a client like those on the client port. CLIENT
+can list and kill it, and it does not take a slot from health checks.
+Rule 2: a command's result has status 200, even if it is an error: see
+``kvstore/protocol/json_reply.py``. Any other status means that nothing was executed.
+Rule 3: an executed command always gets its response, which may have any length and is encoded while
+it is sent.
+Rule 4: the element of a blocking pop is requeued if the client disconnects without reading the
+response (``kvstore/feeds/blocking/pop_acks.py``). It has STALL_S to read it and close the
+connection.
 
-Words are text that has every byte: one that is not UTF-8 is a lone surrogate (PEP 383).
+Arguments can hold any byte: one that is not valid UTF-8 is a lone surrogate (PEP 383).
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from kvstore.server.http.request import READ_S, HttpRequest, RefusedError
 from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 
-BODY_DIGITS_MAX: Final = 6  # so it has less than 1 MB
+BODY_DIGITS_MAX: Final = 6  # limits the body to under 1 MB
 
 
 def answer(request: HttpRequest) -> None:
-    """Do what it asks for. Raises RefusedError, or OSError if the client is gone."""
+    """Execute the posted command. Raises HttpError, or OSError if the client is gone."""
     body = _body(request)
     client = request.client()
-    if client.user is None:  # first: nothing that a stranger sends is parsed
+    if client.user is None:  # first: an unauthenticated client's body is never parsed
         text = str(request.service.access.why_nobody())
         raise RefusedError(HTTPStatus.UNAUTHORIZED, text)
     argv = _argv(body)
@@ -50,7 +51,7 @@ def _body(request: HttpRequest) -> bytes:
     if request.is_from_another_site():
         raise RefusedError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
     if request.headers.get_content_type() != "application/json":
-        raise RefusedError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "send JSON: a list of words")
+        raise RefusedError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "send JSON: a list of strings")
     size = request.headers.get("Content-Length", "")
     if not (size.isascii() and size.isdigit()):
         raise RefusedError(HTTPStatus.LENGTH_REQUIRED, "say how long the request is")
@@ -65,7 +66,7 @@ def _argv(body: bytes) -> list[bytes]:
     try:
         words = parse_json(body)
         if not words or not isinstance(words, list) or not all(isinstance(w, str) for w in words):
-            raise ValueError("send a list of words")
+            raise ValueError("send a list of strings")
         argv = [word.encode("utf-8", "surrogateescape") for word in words]
     except ValueError as error:
         raise RefusedError(HTTPStatus.BAD_REQUEST, f"no request: {error}") from None
@@ -76,13 +77,14 @@ def _argv(body: bytes) -> list[bytes]:
 
 
 def _carry_out(request: HttpRequest, client: Client, argv: list[bytes]) -> None:
-    request.connection.settimeout(None)  # it may wait for long
+    request.connection.settimeout(None)  # a blocking command may take long
     was_reset = False
     try:
         for reply in Executor(client).answer([argv]):
             if reply:
                 _send(request, client, reply)
-        # Close this side late: until the client's host has confirmed that, it would count as an element unread.
+        # Close this side late: until the client's host acknowledges the FIN, the pop would count as
+        # unacknowledged.
         if not (client.unread and request.has_ended(READ_S)):
             request.let_read(STALL_S if client.unread else READ_S)
     except OSError as error:
@@ -93,7 +95,7 @@ def _carry_out(request: HttpRequest, client: Client, argv: list[bytes]) -> None:
 
 
 class _JsonSocket:
-    """Sends a reply as JSON."""
+    """A socket wrapper that converts a RESP reply to JSON."""
 
     def __init__(self, sock: Sendable) -> None:
         self._sock = sock

@@ -1,6 +1,6 @@
-"""What ``/metrics`` tells Prometheus. The names follow its conventions: base units, ``_total``.
+"""Prometheus metrics for ``/metrics``. Names follow its conventions: base units, ``_total``.
 
-Nothing is counted for this alone: a scrape reads what the node knows anyway. Needs the package
+Nothing is counted only for this: a scrape reads what the node already tracks. Needs the package
 ``prometheus_client``.
 """
 
@@ -26,12 +26,14 @@ if TYPE_CHECKING:
 
 # As Prometheus' library spells it from 0.23 on.
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-# From 64 µs to 34 s. Shorter and longer durations are in the first and the last class.
+# From 64 µs to 34 s. Shorter and longer durations fall in the first and last bucket.
 _BUCKETS: Final = range(6, 26)
 
 
 def exposition(service: Service) -> tuple[bytes, str]:
-    """The metrics as text, and its content type. Raises ImportError without a fitting ``prometheus_client``."""
+    """Return the metrics text and its content type. Raises ImportError without a usable
+    ``prometheus_client``.
+    """
     from prometheus_client import CollectorRegistry, generate_latest
 
     registry = CollectorRegistry(auto_describe=False)
@@ -63,7 +65,7 @@ class _Collector:
         for kind, timer in timers.items():
             durations.add_metric([kind], *_histogram(timer))
         yield durations
-        writes = Histogram("kv_log_write_duration_seconds", "Writes of the log, with their syncs.")
+        writes = Histogram("kv_log_write_duration_seconds", "Log writes, including fsync.")
         writes.add_metric([], *_histogram(service.node.driver.writer.writes))
         yield writes
         for name, text, total in _counters(service):
@@ -84,18 +86,20 @@ class _Collector:
 
         lag = GaugeMetricFamily(
             "kv_member_lag_entries",
-            "Entries that a member lacks; only a primary knows.",
+            "Entries that a member is behind; reported by the primary only.",
             labels=["member"],
         )
         link = GaugeMetricFamily(
             "kv_member_link_up", "Whether this node reaches a member.", labels=["member"]
         )
         clock = GaugeMetricFamily(
-            "kv_member_clock_ahead_seconds", "Of what the members' clocks say.", labels=["member"]
+            "kv_member_clock_ahead_seconds",
+            "How far a member's clock is ahead of the members' common time.",
+            labels=["member"],
         )
         for each in members:
             labels = [each.member.node_id]
-            # A learner may be switched off for days, and only the programs beside it miss it.
+            # A permanent learner may be off for days, which affects only its local applications.
             is_away = each.member.stays_learner and each.link != "up"
             if each.lag is not None and not is_away:
                 lag.add_metric(labels, each.lag)
@@ -107,7 +111,7 @@ class _Collector:
 
 
 def _requests(statistics: Statistics) -> Mapping[tuple[str, str], int]:
-    """The counts by command, without subcommands, and result: ``ok``, or an error's first word."""
+    """Return the counts by command (without subcommand) and result: ``ok`` or the error code."""
     done = ((name, "ok", count) for name, count in list(statistics.command_counts.items()))
     errors = ((*key, count) for key, count in list(statistics.error_counts.items()))
     found = Counter[tuple[str, str]]()
@@ -129,10 +133,10 @@ def _histogram(durations: Durations) -> tuple[list[tuple[str, float]], float]:
 def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
     statistics, lost = service.statistics, service.store.moment.lost_counts
     accepted, refused = statistics.connections_count, statistics.refusals_count
-    yield "kv_connections", "Connections of clients that were accepted.", accepted
-    yield "kv_rejected_connections", "Connections of clients that were refused.", refused
+    yield "kv_connections", "Client connections accepted.", accepted
+    yield "kv_rejected_connections", "Client connections refused.", refused
     yield "kv_expired_keys", "Keys that have expired.", lost["expired"]
-    yield "kv_evicted_keys", "Keys that were deleted to make room.", lost["evicted"]
+    yield "kv_evicted_keys", "Keys evicted by the memory limit.", lost["evicted"]
     yield "kv_keyspace_hits", "Keys that reads found.", service.store.moment.hits
     yield "kv_keyspace_misses", "Keys that reads missed.", service.store.moment.misses
     yield (
@@ -151,26 +155,30 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
     )
     yield "kv_is_witness", "Whether this node is the witness, which has no data.", status.is_witness
     trouble = cluster_fields(service)["trouble"]
-    yield "kv_has_trouble", "Whether STATUS names a trouble.", bool(trouble)
+    yield "kv_has_trouble", "Whether STATUS reports an alarm.", bool(trouble)
     yield "kv_term", "Raft's term.", status.term
     yield "kv_commit_index", "The last committed entry.", status.commit_index
     yield "kv_applied_index", "The last applied entry.", status.applied_index
-    yield "kv_log_entries", "In the log.", status.last_index - status.first_index + 1
+    yield "kv_log_entries", "Entries in the log.", status.last_index - status.first_index + 1
     yield "kv_voters", "Members that vote.", status.voters
     yield "kv_failures_tolerated", "How many more voters may fail.", status.failures_tolerated
-    yield "kv_log_bytes", "What the log takes on its disk.", service.node.disk.size_bytes
-    yield "kv_disk_free_bytes", "Room for the log.", service.node.disk.bytes_free()
-    yield "kv_connected_clients", "Connections of clients now.", len(service.clients)
-    yield "kv_uptime_seconds", "Since the start.", time.monotonic() - service.statistics.started_s
+    yield "kv_log_bytes", "Size of the log on disk.", service.node.disk.size_bytes
+    yield "kv_disk_free_bytes", "Free disk space for the log.", service.node.disk.bytes_free()
+    yield "kv_connected_clients", "Open client connections.", len(service.clients)
+    yield (
+        "kv_uptime_seconds",
+        "Time since the node started.",
+        time.monotonic() - service.statistics.started_s,
+    )
 
 
 def _data_gauges(service: Service) -> Iterator[tuple[str, str, float]]:
-    yield "kv_resident_memory_bytes", "Of the process.", resident_bytes()
+    yield "kv_resident_memory_bytes", "Resident memory of the process.", resident_bytes()
     if service.settings.witness:
         return
     store = service.store
-    yield "kv_keys", "In all databases.", len(store)
-    yield "kv_data_bytes", "An estimate of what the data takes.", store.memory_bytes
+    yield "kv_keys", "Keys in all databases.", len(store)
+    yield "kv_data_bytes", "Estimated memory used by the data.", store.memory_bytes
     limit = data_bytes_max(service.settings.memory_bytes_max)
     yield "kv_max_data_bytes", "What --max-memory leaves for the data; 0: no limit.", limit
-    yield "kv_state_file_bytes", "The saved state.", service.machine.file_bytes()
+    yield "kv_state_file_bytes", "Size of the state file.", service.machine.file_bytes()

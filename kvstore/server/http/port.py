@@ -1,4 +1,4 @@
-"""``--http-port``: health, metrics, backups, the status page.
+"""The HTTP server of ``--http-port``: health checks, metrics, backups and the status page.
 
 | path | answers |
 |---|---|
@@ -6,16 +6,16 @@
 | ``/readyz`` | 200 if this node serves by itself or through the primary, else 503; never on a witness |
 | ``/readyz?primary`` | 200 on the primary alone |
 | ``/metrics`` | ``kvstore/server/http/metrics.py`` |
-| ``/status.json`` | what CLUSTER answers, and the last hour |
+| ``/status.json`` | the reply to CLUSTER, and the last hour's statistics |
 | ``/backup`` | the state as a file, which ``cluster_manager.py --action verify`` can check |
-| ``/changes?keys=config:*`` | what changes of these keys, as server-sent events |
-| ``/`` | the page for people: ``kvstore/server/http/page.html`` |
-| ``/command`` | POST: one request as a JSON list of words, and its answer. The page uses it |
+| ``/changes?keys=config:*`` | changes to these keys, as server-sent events |
+| ``/`` | the status page: ``kvstore/server/http/page.html`` |
+| ``/command`` | POST: one command as a JSON list of arguments. The status page uses it |
 
-The first three answer anybody. Why a node is not ready is told to those who may ask for STATUS, as it
-names nodes. Who gets the rest is decided in ``kvstore/server/http/request.py``.
+The first three need no login. The reason why a node is not ready names nodes, so it is shown only
+to users who may run STATUS. ``kvstore/server/http/request.py`` authorizes the rest.
 
-Thread ``http``, and one for each connection.
+Runs on the thread ``http``, plus one thread per connection.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ PAGE: Final = Path(__file__).with_name("page.html")
 
 
 class HttpPort(Port):
-    """Answers after ``start``."""
+    """The HTTP listener. It binds on creation and serves after ``start``."""
 
     task_reserve_share = 0.5  # so health checks are answered when no thread is left for clients
 
@@ -56,15 +56,15 @@ class HttpPort(Port):
         self.service: Service | None = None  # until the node belongs to a cluster
         self.waits_for: Callable[[], str] = lambda: "the node starts"
         self._certificates = certificates
-        self._clients: set[Place] = set()  # places of those that count as clients
+        self._clients: set[Place] = set()  # connections that count as clients
 
     @property
     def places_max(self) -> int:
-        """Clients take no place of others, such as those who ask whether this node lives."""
+        """The limit, plus one per client, so that clients never crowd out health checks."""
         return super().places_max + len(self._clients)
 
     def add_client(self, client: Client, place: Place) -> bool:
-        """Count a connection as one of the node's clients until it ends. False: there are too many."""
+        """Register a connection as a client until it ends. Returns False if there are too many."""
         service = client.service
         has_thread = self._task_limit.allows_thread()
         with self._change:
@@ -76,9 +76,9 @@ class HttpPort(Port):
             return True
 
     def close_request(self, request: object) -> None:
-        """Called at the end of every connection."""
+        """Release the connection's slot and its client registration."""
         place = self._taken.get(request)
-        super().close_request(request)  # first, or there would be too little room for a moment
+        super().close_request(request)  # first, or the limit would briefly be too low
         if place is not None and place in self._clients:
             assert self.service is not None
             with self._change:
@@ -86,11 +86,11 @@ class HttpPort(Port):
                 self.service.http_clients_count = len(self._clients)
 
     def start(self) -> None:
-        """Begin to answer."""
+        """Start accepting connections."""
         self.server_activate()
         threading.Thread(target=self.serve_forever, name="http", daemon=True).start()
 
-    # ---- Threads of the connections ----
+    # ---- Connection threads ----
 
     def finish_request(self, request: object, client_address: object) -> None:
         assert isinstance(request, socket.socket)
@@ -109,9 +109,9 @@ class HttpPort(Port):
 
 
 class _Handler(HttpRequest):
-    """What each path answers."""
+    """Routes each HTTP path to its handler."""
 
-    # The library looks for these names.
+    # ``http.server`` dispatches on these names.
     def do_GET(self) -> None:  # noqa: N802
         path, _, query = self.path.partition("?")
         answer = {
@@ -136,12 +136,12 @@ class _Handler(HttpRequest):
             function()
         except RefusedError as error:
             self.send(error.status, f"{error}\n")
-            self.let_read(READ_S)  # it may have sent more than was read
+            self.let_read(READ_S)  # the client may have sent more than was read
 
     def _unknown(self) -> None:
         raise RefusedError(HTTPStatus.NOT_FOUND, "there is no such page. Start at /")
 
-    # ---- For anybody ----
+    # ---- No login needed ----
 
     def _live(self) -> None:
         self.send(HTTPStatus.OK, "ok\n")
@@ -158,7 +158,7 @@ class _Handler(HttpRequest):
             raise self.not_ready(f"{name} is the primary")
         self.send(HTTPStatus.OK, "ready\n")
 
-    # ---- For users ----
+    # ---- Login needed ----
 
     def _metrics(self) -> None:
         self.require(b"INFO")
@@ -190,7 +190,7 @@ class _Handler(HttpRequest):
         self.require(b"BACKUP")
         service = self.service
         if not service.backups.acquire(blocking=False):
-            text = "too many backups are under way: try again later"
+            text = "too many backups are in progress: try again later"
             raise RefusedError(HTTPStatus.SERVICE_UNAVAILABLE, text)
         try:
             reader = admin_commands.open_copy(service.node, service.machine)

@@ -1,15 +1,13 @@
-"""A request to ``--http-port``: who sends it, and how it is answered.
+"""Authentication and responses for a request to ``--http-port``.
 
-Rule 1: the rules are those of the port for clients: who comes from another host has to log in (Basic),
-each user may do what ACL allows, and with ``--tls-auth-clients yes`` there is no answer without a
-certificate.
-Rule 2: no page of another site can use the rights of somebody who sits at this host. So a request
-that proves no password needs a ``Host`` that is an address, as another site may let its own name lead
-here. Commands need a content type that no form sends, and no browser may say that they come from
-elsewhere. And each connection ends with its first answer: a form's text could look like one more
-request.
+Rule 1: the rules of the client port apply. Remote clients must log in (Basic), the ACL limits each
+user, and ``--tls-auth-clients yes`` requires a certificate.
+Rule 2: a page from another site can't use the permissions of a local user. A request without a
+verified password needs a ``Host`` that is an address, because of DNS rebinding. Commands need a
+content type that no form sends, and must not be marked cross-site by the browser. Each connection
+closes after its first response, because a form's body could look like a second request.
 
-Each request has a thread of its own. What it asks for is in ``kvstore/server/http/port.py``.
+Each request has its own thread. The routes are in ``kvstore/server/http/port.py``.
 """
 
 from __future__ import annotations
@@ -39,11 +37,11 @@ from raft.transport.sockets import configure
 
 log = logging.getLogger(__name__)
 
-READ_S: Final = 1.0  # in which a client reads its answer, if it is not known how long it takes
+READ_S: Final = 1.0  # time allowed for reading a response, unless a better bound is known
 
 
 class RefusedError(Exception):
-    """There is no other answer than this status, and a text for people."""
+    """Aborts a request with an HTTP status and a human-readable message."""
 
     def __init__(self, status: HTTPStatus, text: str) -> None:
         super().__init__(text)
@@ -51,7 +49,7 @@ class RefusedError(Exception):
 
 
 class Server(Protocol):
-    """What a request needs of the port: see ``kvstore/server/http/port.py``."""
+    """The interface that a request needs from ``HttpServer``."""
 
     settings: Settings
     service: Service | None
@@ -61,7 +59,7 @@ class Server(Protocol):
 
 
 class HttpRequest(BaseHTTPRequestHandler):
-    """What all requests have in common."""
+    """The base of the HTTP handler: authentication, authorization and responses."""
 
     protocol_version = "HTTP/1.0"  # one request for each connection
     server_version = "kv"
@@ -74,7 +72,7 @@ class HttpRequest(BaseHTTPRequestHandler):
         self.place = place
         super().__init__(sock, client_address, server)  # type: ignore[arg-type]
 
-    # ---- Who asks? ----
+    # ---- Authentication ----
 
     @cached_property
     def service(self) -> Service:
@@ -83,14 +81,14 @@ class HttpRequest(BaseHTTPRequestHandler):
         return self.server.service
 
     def client(self) -> Client:
-        """Who asks. Raises RefusedError."""
+        """Return a ``Client`` logged in with the request's credentials. Raises HttpError."""
         host, port = self.client_address[:2]
         client = Client(self.service, self.connection, f"{host}:{port}")
         client.language = "lines"
         if self.server.settings.tls_auth_clients and not client.link.has_certificate:
             text = "this page needs a client certificate (--tls-auth-clients yes)"
             raise RefusedError(HTTPStatus.FORBIDDEN, text)
-        self.place.client = client  # from now on others can't push it out, if it is a user
+        self.place.client = client  # once authenticated, it can't be evicted
         login = self._login()
         if login is None:
             self.service.access.log_in_as_default(client)
@@ -100,8 +98,8 @@ class HttpRequest(BaseHTTPRequestHandler):
             except AccessError as error:
                 raise RefusedError(HTTPStatus.UNAUTHORIZED, str(error)) from None
         user = client.user
-        # A user without a password gets in with any, so only a password that was checked proves
-        # something. Whoever shows a certificate has checked the name in ours.
+        # A user without a password accepts any password, so only a verified one counts. A client
+        # that presents a certificate has checked the name in ours.
         is_proven = client.link.has_certificate or (
             login is not None and user is not None and user.has_password(login[1])
         )
@@ -143,7 +141,7 @@ class HttpRequest(BaseHTTPRequestHandler):
         return origin is not None and origin.partition("://")[2] != self.headers.get("Host")
 
     def require(self, *words: bytes) -> Client:
-        """The client, who may send this request. Raises RefusedError."""
+        """Return the client if it may run this command. Raises HttpError."""
         client = self.client()
         refusal = self.service.access.refusal(client, registry.lookup(words), words)
         if refusal is not None:
@@ -157,13 +155,13 @@ class HttpRequest(BaseHTTPRequestHandler):
         return client
 
     def not_ready(self, why: str) -> RefusedError:
-        """The reason names nodes, so it is for those who may ask for it."""
+        """Return a 503 error. The reason names nodes, so only authorized users see it."""
         return RefusedError(
             HTTPStatus.SERVICE_UNAVAILABLE, why if self._may_know() else "not ready"
         )
 
     def _may_know(self) -> bool:
-        if self.server.service is None:  # nobody knows the users yet
+        if self.server.service is None:  # the ACL is not loaded yet
             settings = self.server.settings
             is_open = settings.password_file is None and not settings.tls_auth_clients
             return is_open and is_loopback(self.client_address[0]) and self._is_host_an_address()
@@ -175,10 +173,10 @@ class HttpRequest(BaseHTTPRequestHandler):
 
     @contextmanager
     def serving(self, client: Client) -> Iterator[None]:
-        """Let it be like the clients of the other port, as its request may last.
+        """Register the caller as a regular client for the duration of a long request.
 
-        So it is in CLIENT LIST, counts for --max-clients, and its user's rules are those of now.
-        Raises RefusedError.
+        It then appears in CLIENT LIST, counts toward --max-clients, and follows ACL changes. Raises
+        HttpError.
         """
         service = self.service
         if not self.server.add_client(client, self.place):
@@ -186,24 +184,24 @@ class HttpRequest(BaseHTTPRequestHandler):
         try:
             service.statistics.connections_count += 1
             configure(self.connection, service.live_settings.silence_s, STALL_S)
-            service.access.users_changed([client])  # since it has logged in
+            service.access.users_changed([client])  # the ACL may have changed since the login
             yield
         finally:
             del service.clients[client.id]
 
-    # ---- Answers ----
+    # ---- Responses ----
 
     def send(
         self, status: HTTPStatus, body: str | bytes, content_type: str = "text/plain; charset=utf-8"
     ) -> None:
-        """The whole answer."""
+        """Send a complete response."""
         data = body.encode() if isinstance(body, str) else body
         self.send_head(status, len(data), content_type)
         if self.command != "HEAD":
             self.wfile.write(data)
 
     def send_head(self, status: HTTPStatus, size_bytes: int, content_type: str) -> None:
-        """All but the body."""
+        """Send the status line and headers."""
         self.send_response(status)
         if status == HTTPStatus.UNAUTHORIZED:
             self.send_header("WWW-Authenticate", 'Basic realm="kv", charset="UTF-8"')
@@ -221,17 +219,17 @@ class HttpRequest(BaseHTTPRequestHandler):
         self.end_headers()
 
     def let_read(self, within_s: float) -> None:
-        """Say that this was all, and wait until the client has read it, for up to this time.
+        """Shut down the sending side, and wait up to ``within_s`` for the client to close.
 
-        To close the connection while bytes of the client are unread would take the answer from it.
-        Raises ConnectionError if the client ends without having read all.
+        Closing with unread input would reset the connection and lose the response. Raises
+        ConnectionError if the client disconnects without reading everything.
         """
-        with suppress(OSError):  # it was reset, which the next line finds out
+        with suppress(OSError):  # already reset, which the next line detects
             self.connection.shutdown(socket.SHUT_WR)
         self.has_ended(within_s)
 
     def has_ended(self, within_s: float) -> bool:
-        """Whether the client ends the connection within this time. Raises ConnectionError as above."""
+        """Return whether the client closes within ``within_s``. Raises ConnectionError on a reset."""
         until_s = time.monotonic() + within_s
         with suppress(TimeoutError):
             while (left_s := until_s - time.monotonic()) > 0:
@@ -241,5 +239,5 @@ class HttpRequest(BaseHTTPRequestHandler):
         return False
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002
-        """Each request, for those who look for it."""
+        """Log each request at debug level."""
         log.debug("http client=%s %s", self.client_address[0], format % args)
