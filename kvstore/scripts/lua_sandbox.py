@@ -185,7 +185,7 @@ class Sandbox:
             return self._to_lua(reply, protocol)
         except KVError as error:
             return error_text(error).encode("utf-8", "backslashreplace"), b"failed"
-        except BaseException as failure:  # re-raised by ``run``
+        except BaseException as failure:  # noqa: BLE001  # re-raised by ``run``
             self._failure = failure
             return b"ERR the script has failed", b"err"
 
