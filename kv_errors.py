@@ -1,3 +1,3 @@
-"""The errors under their first name. New programs import ``kvstore.errors``."""
+"""The errors under their original name. New code imports ``kvstore.errors``."""
 
 from kvstore.errors import *  # noqa: F403

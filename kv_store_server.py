@@ -1,22 +1,23 @@
-"""The program of a node.
+"""The server's entry point: runs one node.
 
-    python kv_store_server.py --primary                     # found a cluster; it works at once, alone
+    python kv_store_server.py --primary                     # bootstrap a cluster, usable at once
     python kv_store_server.py --node-id node2 --port 6380   # join it
 
 This file starts a node and stops it. From top to bottom: the settings, the data directory, the
-ports, joining or founding a cluster, the threads, the signals, the end.
+ports, joining or bootstrapping a cluster, the threads, the signals, shutdown.
 
-Rule 1: nothing is served before the node belongs to a cluster. It founds one only once, with
+Rule 1: nothing is served before the node belongs to a cluster. It bootstraps one only once, with
 ``--primary`` or ``--bootstrap-expect`` and an empty data directory.
 Rule 2: clients and other nodes have separate ports and threads, so that no crowd of clients can
 hold up the heartbeats.
-Rule 3: a bug ends the process, loudly. A client's mistake ends at most its own connection.
+Rule 3: a bug crashes the process, loudly. A client's mistake closes at most its own connection.
 
 Exit status: 0 stopped by a signal; 1 a fault, or a port or directory that is in use: it may be
 started again; 2 wrong settings; 78 its data or its name are wrong here: another start can't help;
 79 it was removed from the cluster.
 
-Read on in ``kvstore/server/connection.py`` for the clients, in ``raft/node.py`` for the other nodes.
+Read on in ``kvstore/server/connection.py`` for the clients, in ``raft/node.py`` for the other
+nodes.
 """
 
 from __future__ import annotations
@@ -117,17 +118,17 @@ log = logging.getLogger(__name__)
 EXIT_FAULT: Final = 1
 EXIT_USAGE: Final = 2
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-# Sent when a terminal is closed or a log was rotated. By default they would end the process.
+# Sent when a terminal is closed or a log was rotated. By default they would kill the process.
 OTHER_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PAUSE_S: Final = 0.5
-IN_USE_S: Final = 10.0  # how long to wait for a process that is about to end
+IN_USE_S: Final = 10.0  # how long to wait for a process that is about to exit
 
-# A thread that computes lets the others go on after this long. Python's default of 5 ms is as long as ten
-# writes take: beside a client that lists keys, the others then wait three times as long.
+# The GIL switch interval. Python's default of 5 ms is as long as ten writes take: next to a client
+# that lists keys, the others then wait three times as long.
 SWITCH_S: Final = 0.0005
 
-# Why a node can't start. A process that has its port or directory will end some time; the rest
-# needs a person.
+# Why a node can't start. A process that holds its port or directory will exit eventually; the rest
+# needs an operator.
 IN_USE: Final = (PortTakenError, SocketTakenError, DataDirLockedError)
 CANT_START: Final = (JoinError, DataDirError, StateDbError, StateError, AddressError)
 
@@ -199,19 +200,19 @@ def _run(settings: Settings) -> int:
 
 
 class Server:
-    """Everything of one node, wired together."""
+    """One node: creates all of its components and wires them together."""
 
     def __init__(self, settings: Settings) -> None:
-        """Open the directory and the ports, and enter a cluster.
+        """Open the directory and the ports, and join or bootstrap a cluster.
 
-        Raises one of IN_USE or CANT_START, ConfigError or OSError.
+        Raises one of IN_USE_ERRORS or STARTUP_ERRORS, ConfigError or OSError.
         """
         check_files(settings)  # first: a node that has joined counts for the majority
         check_address_unchanged(settings)
         self._settings = settings
         self._boot_id = new_id()
         self._exit_status = 0
-        # Who belongs to the cluster.
+        # Peer authentication.
         self._proofs = ProofRule(settings.data_dir)
         self._secret = SecretFile(settings.cluster_secret_file, settings.data_dir)
         log.info("cluster secret file=%s", self._secret.path)
@@ -249,7 +250,7 @@ class Server:
             else:
                 check_file("--restore-from", settings.restore_from)
         self._caller = Caller(identity, self._boot_id, self._trust)
-        # A witness never reads in the log that proofs are needed.
+        # A witness never learns from the log that peer authentication is required.
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
             self._proofs.demand()
         # The ports.
@@ -328,7 +329,7 @@ class Server:
         )
 
     def _enter_cluster(self, identity: Identity) -> Identity:
-        """Join or found a cluster. Meanwhile both ports say what this node waits for."""
+        """Join or bootstrap a cluster. Meanwhile both ports report what this node waits for."""
         lobby = Lobby(as_newcomer(identity, self._settings), self._caller, self._settings)
         self._peers.on_question = lobby.answer_question
         if self._http is not None:
@@ -352,8 +353,8 @@ class Server:
         self._clients.serve(self._service, self._die)
         threading.Thread(target=self._run_watch, name="node-watch", daemon=True).start()
         self._backups.start()
-        # The loaded objects stay, so the garbage collector need not look at them again and again. Since
-        # Python 3.14 it would look at each key: 0.1 s for a million.
+        # The loaded objects stay, so the garbage collector need not scan them repeatedly. Since
+        # Python 3.14 it would scan each key: 0.1 s for a million.
         gc.freeze()
         self._service.machine.on_replaced = gc.freeze
         log.info(
@@ -388,7 +389,7 @@ class Server:
         self._watch.stop()
         self._backups.stop()
         with suppress(RaftError):
-            # Clients then wait for a moment, instead of for an election.
+            # Clients then wait briefly, instead of for an election.
             self._node.transfer_leadership(None)
         self._clients.shutdown()
         self._clients.server_close()
@@ -400,21 +401,21 @@ class Server:
         self._disk.close()
 
     def _end(self, exit_status: int) -> None:
-        """Have ``main`` stop the node, and the process end with this status. From any thread."""
+        """Make ``main`` stop the node and exit with this status. From any thread."""
         self._exit_status = exit_status
         self._watch.stop()
         os.kill(os.getpid(), signal.SIGTERM)
 
     def _die(self, error: BaseException) -> None:
-        """End the process at once: a thread has died, so nothing that it says can be trusted now."""
+        """Exit at once: a thread has died, so the node's replies can't be trusted."""
         if isinstance(error, FileNotFoundError) and (path := self._disk.missing_file()):
             error = FilesGoneError(path)
         if isinstance(error, DataDirError):
-            log.critical("the process ends: %s", _with_section(error))
+            log.critical("the process exits: %s", _with_section(error))
         elif isinstance(error, OSError) and error.errno in (*DISK_FAULTS, errno.EIO):
-            log.critical("the process ends: %s", _explained(error, self._settings.data_dir))
+            log.critical("the process exits: %s", _explained(error, self._settings.data_dir))
         else:
-            log.critical("the process ends: a thread died of %r", error, exc_info=error)
+            log.critical("the process exits: a thread died of %r", error, exc_info=error)
         logging.shutdown()
         os._exit(EXIT_FAULT)
 
@@ -433,7 +434,7 @@ def node_config(settings: Settings) -> NodeConfig:
 
 
 def _forget(directory: Path) -> None:
-    """Remove what an earlier process has left in memory, unless that process still lives."""
+    """Remove the in-memory data directory of an earlier process, unless that still runs."""
     with suppress(FileNotFoundError), (directory / "lock").open("rb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -442,14 +443,14 @@ def _forget(directory: Path) -> None:
         shutil.rmtree(directory)
 
 
-# ---- What the host may lack for a moment ---------------------------------------------------------
+# ---- Waiting for host resources --------- ---------------------------------------------------------
 
 
 def wait_for_host(attempt: Callable[[], T]) -> T:
     """The result of ``attempt``. It is tried again while the host lacks something that it needs.
 
-    At boot an address or a name may come late, however late. A port or a directory may be in use by
-    a process that is about to end: after IN_USE_S the error is raised.
+    At boot an address or a name may appear arbitrarily late. A port or a directory may be held by a
+    process that is about to exit: after IN_USE_TIMEOUT_S the error is raised.
     """
     until_s = time.monotonic() + IN_USE_S
     said = ""
@@ -469,7 +470,7 @@ def wait_for_host(attempt: Callable[[], T]) -> T:
 
 
 def _pause() -> None:
-    """Rest before the next attempt. Raises SystemExit if this process should stop."""
+    """Sleep before the next attempt. Raises SystemExit if this process should stop."""
     # sigtimedwait would not do: if a SIGSTOP outlasts it, it returns as if a signal had come.
     time.sleep(PAUSE_S)
     if signal.sigpending() & set(STOP_SIGNALS):

@@ -1,4 +1,4 @@
-"""Everything between a user and Raft: keys, commands, languages, client.
+"""KV Store on top of Raft: data types, commands, protocols, server and client library.
 
 from kvstore import KVStoreClient
 """
@@ -17,7 +17,7 @@ __all__ = ["KVStoreClient"]
 
 
 def __getattr__(name: str) -> object:
-    """The client library is loaded when it is asked for: ``kvstore.errors`` alone needs little."""
+    """Import the client library lazily, so that ``kvstore.errors`` alone stays cheap."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:

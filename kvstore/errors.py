@@ -1,12 +1,13 @@
-"""Every error that a client can get, as one tree.
+"""The hierarchy of errors that a client can get.
 
 Rule 1: the class says whether the request was certainly *not done* (``definite``), or whether its
 outcome is *unknown*. No request that may be in the log gets a definite error (promise G4).
-Rule 2: ``code`` is the error's word in the line language, ``resp_code`` the first word of an error
-in RESP. Redis' clients repeat a request by themselves after some words (MOVED, CLUSTERDOWN, LOADING
-...). Only definite errors have those.
+Rule 2: ``code`` is the error's code in the plain-text protocol, ``resp_code`` its code in RESP.
+Redis' clients retry a request by themselves after some codes (MOVED, CLUSTERDOWN, LOADING ...).
+Only definite errors have those.
 
-No I/O. ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py`` put these on the wire.
+No I/O. ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py`` put these on the
+wire.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ UNKNOWN_AT_WITNESS: Final = (
 
 
 class KVError(Exception):
-    """The request failed; ``str(error)`` is a sentence for a person."""
+    """The base class of request failures; ``str(error)`` is a human-readable message."""
 
     code: ClassVar[str] = "BAD_REQUEST"
     resp_code: str = "ERR"
@@ -48,11 +49,11 @@ class NotYetKnownError(BadRequestError):
 
     def __init__(self, message: str, needed: int = 0) -> None:
         super().__init__(message)
-        self.needed = needed  # the level that brought it
+        self.needed = needed  # the level that added it
 
     @classmethod
     def at(cls, level: int, needed: int) -> Self:
-        """The error while the members have agreed on no more than ``level``."""
+        """The error for a feature of level ``needed`` while the cluster level is ``level``."""
         text = (
             f"not all members know this command or option: they have agreed on level {level}. "
             "It works once every node runs the newer version (see CLUSTER for who does not)"
@@ -95,12 +96,12 @@ class NotPrimaryError(KVError):
         self.port = port
 
     def place(self, slot: int) -> str:
-        """Where the keys of this slot are, as HOST:PORT."""
+        """The HOST:PORT that serves the keys of this slot."""
         return f"{self.host}:{self.port}"
 
 
 class WitnessError(NotPrimaryError):
-    """The same at a witness. Clients get it as a NotPrimaryError."""
+    """NotPrimaryError from a witness. Clients see it as an ordinary NotPrimaryError."""
 
     def __init__(self, node_id: str, host: str, port: int) -> None:
         super().__init__(node_id, host, port)
@@ -108,20 +109,20 @@ class WitnessError(NotPrimaryError):
 
 
 class MovedAwayError(NotPrimaryError):
-    """Another store has all keys now. Nothing was done here: ask there."""
+    """All keys have been migrated to another store. Nothing was done here: ask there."""
 
     code = "MOVED"
     retryable = False
 
     def __init__(self, places: list[tuple[int, str]]) -> None:
-        """``places`` are those of the shards as HOST:PORT, each with its last slot, in order."""
+        """``places`` lists (last slot, HOST:PORT) for each shard, in order."""
         self.places = places
         host, _, port = places[0][1].rpartition(":")
         super().__init__("", host, int(port))
         self.args = (f"All keys have moved to another store: ask {places[0][1]}.",)
 
     def place(self, slot: int) -> str:
-        """The same: each shard has some of them."""
+        """The HOST:PORT of the shard that has this slot."""
         return next(place for last, place in self.places if slot <= last)
 
 
@@ -177,11 +178,12 @@ class SerialReusedError(KVError):
 
 
 class AccessError(KVError):
-    """The client may not do this, or has not proved who it is. Nothing was done."""
+    """The client is not authenticated, or lacks the permission. Nothing was done."""
 
     code = "AUTH"
     resp_code = "NOAUTH"
-    # In lines the error tells where other nodes can ask, who have no password. 0: it does not.
+    # The plain-text protocol reports this port, where other nodes can ask without a password. 0:
+    # none.
     peer_port: int = 0
 
 
@@ -253,7 +255,7 @@ class ChangesGoneError(KVError):
 
 
 def from_raft(error: raft_errors.RaftError) -> KVError:
-    """The error that a client gets for one of the Raft library."""
+    """Convert an error of the Raft library to the error that a client gets."""
     match error:
         case raft_errors.NotLeaderError(leader=leader):
             return NotPrimaryError(leader.node_id, leader.host, leader.port)

@@ -1,4 +1,4 @@
-"""Locks, under the name that programs import. ``kvstore/client/lock.py`` has them."""
+"""The public import path for locks, which are implemented in ``kvstore/client/lock.py``."""
 
 from kvstore.client.lock import Lock, LockLostError, LockTimeoutError
 

@@ -1,4 +1,4 @@
-"""Logins, under the name that programs import. ``kvstore/client/login.py`` has them."""
+"""The public import path for logins, which are implemented in ``kvstore/client/login.py``."""
 
 from kvstore.client.login import LOGIN_VARIABLES, Login
 

@@ -1,4 +1,4 @@
-"""Where people find help: the sections of the manual that messages name, and the layout of ``--help``.
+"""References to the manual for use in messages, and the layout of ``--help``.
 
 ``tests/test_manual.py`` checks that every page and section that a message names is there. Installed
 packages have no ``docs/``, so a page is named as the file that it is in the source code.
@@ -38,7 +38,7 @@ _INSTALLED: Final = {
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """Each option has a line of its own, with its text below. Commands are as one can type them here."""
+    """Puts each option's help below it, and shows commands under their installed names."""
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog, max_help_position=6)

@@ -1,4 +1,4 @@
-"""Reports and errors for people."""
+"""The manager's progress callbacks, errors and message helpers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ Report = Callable[[str], object]
 
 
 class ManagerError(Exception):
-    """The cluster is not as it should be; ``str(error)`` says what is wrong and what to do."""
+    """A manager action failed; ``str(error)`` says what is wrong and what to do."""
 
 
 class ClusterBusyError(ManagerError):
@@ -21,5 +21,5 @@ def silent(_: str) -> None:
 
 
 def counted(count: int, thing: str) -> str:
-    """``1 node``, ``3 nodes``."""
+    """A count with its noun: ``1 node``, ``3 nodes``."""
     return f"{count} {thing}" if count == 1 else f"{count} {thing}s"

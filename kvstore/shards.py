@@ -1,4 +1,4 @@
-"""The shards of another store that has all keys of this one: which nodes have which slots."""
+"""The slot map of the store to which this one's keys were migrated."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class ShardNode(NamedTuple):
 
 
 class Shard(NamedTuple):
-    """A row of CLUSTER SLOTS."""
+    """One slot range of CLUSTER SLOTS, with its nodes."""
 
     first: int
     last: int
@@ -34,7 +34,7 @@ class Shard(NamedTuple):
 
 
 def parse_shards(text: bytes) -> list[Shard]:
-    """From JSON. Raises ValueError unless each slot has a master."""
+    """Parse a slot map from JSON. Raises ValueError unless each slot has a master."""
     try:
         shards = sorted(
             Shard(int(first), int(last), [ShardNode(str(h), int(p), str(i)) for h, p, i in nodes])

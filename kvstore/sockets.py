@@ -1,6 +1,6 @@
-"""What has become of a client's connection, and of the replies on it.
+"""Helpers for client sockets: detect disconnects, and whether replies were delivered.
 
-``raft/transport/sockets.py`` has what peers need too. No thread belongs to this module.
+``raft/transport/sockets.py`` has the helpers that peers need too. No thread belongs to this module.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raft.transport.sockets import ESTABLISHED, TCP_INFO, has_closed
 from raft.transport.tls import TlsSocket
 from raft.util.libc import DONT_WAIT, IS_LINUX, send_in_steps
 
-# Places in TCP_INFO. _HEARD changes whenever data has come.
+# Offsets in TCP_INFO. _RECEIVED changes whenever data has arrived.
 _HEARD = slice(152, 156) if IS_LINUX else slice(88, 96)
 _UNSENT = slice(32, 36)  # on macOS: how many bytes the other host does not have yet
 _CLOSE_WAIT = 5  # a state on macOS: only the other side has closed its direction
@@ -26,17 +26,17 @@ _CLOSE_WAIT = 5  # a state on macOS: only the other side has closed its directio
 
 
 def sends_soon(sock: socket.socket, within_s: float) -> bool:
-    """Wait until something has arrived, or the other side has ended. False: nothing came within this time."""
+    """Wait until data arrives or the other side closes. False on timeout."""
     watch = select.poll()
     watch.register(sock, select.POLLIN)
     return bool(watch.poll(within_s * 1000))
 
 
 def lasts(sock: socket.socket, duration_s: float) -> bool:
-    """Wait for this time. False: both directions have ended meanwhile."""
+    """Wait for ``duration_s``. False if both directions have closed meanwhile."""
     if IS_LINUX:
         watch = select.poll()
-        watch.register(sock, 0)  # that is always told
+        watch.register(sock, 0)  # hangups are always reported
         return not watch.poll(duration_s * 1000)
     time.sleep(duration_s)
     if sock.family == socket.AF_UNIX:
@@ -49,7 +49,7 @@ def lasts(sock: socket.socket, duration_s: float) -> bool:
 
 
 def has_arrived(sock: socket.socket) -> bool:
-    """Whether the other side's host has all that was sent. Its program may have yet to read it.
+    """Whether the other host has received all that was sent. The client may not have read it.
 
     On a Unix socket it has read it.
     """
@@ -66,9 +66,9 @@ def has_arrived(sock: socket.socket) -> bool:
 
 
 def leaves_unread(sock: socket.socket, within_s: float) -> bool:
-    """Close this side. Whether the other program then ends without having read all that was sent.
+    """Shut down our direction; return whether the client then closes without reading everything.
 
-    It has ``within_s`` for that. If it ends later, nobody learns of it.
+    It has ``within_s`` for that. A later close goes unnoticed.
     """
     heard = _heard(sock)
     with contextlib.suppress(OSError):
@@ -76,7 +76,7 @@ def leaves_unread(sock: socket.socket, within_s: float) -> bool:
     time.sleep(within_s)
     if _heard(sock) != heard:
         return False  # it asks for more. As this side reads no more, its own kernel has reset the connection
-    # Other errors come from the network: the program may live, and have read it.
+    # Other errors come from the network: the client may be alive, and have read it.
     return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (errno.ECONNRESET, errno.EPIPE)
 
 
@@ -91,7 +91,7 @@ def _heard(sock: socket.socket) -> bytes:
 
 
 def send_part(sock: socket.socket, data: memoryview) -> int:
-    """``send_without_waiting`` for longer data: others may run meanwhile."""
+    """Like ``send_nonblocking``, but releases the interpreter lock, for longer data."""
     if not IS_LINUX and sock.__class__ is not TlsSocket:
         return send_in_steps(sock, data)
     return sock.send(data, DONT_WAIT)

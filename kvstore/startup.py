@@ -1,4 +1,4 @@
-"""Why a program can't start with this Python.
+"""Startup checks that explain a Python that is too old, or a missing package.
 
 ``kvstore/__init__.py`` begins here, and each program imports something of ``kvstore`` before
 anything that an old Python lacks. So the programs, that file and this one have to be readable for
@@ -47,7 +47,7 @@ def explain_errors() -> None:
 
 
 def _end(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """Say what ends the program."""
+    """Print a one-sentence explanation of a missing package or program, else the traceback."""
     text = ""
     if isinstance(error, ImportError):
         text = explained(error)

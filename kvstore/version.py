@@ -1,22 +1,22 @@
-"""Which program this is: its version, and its level. Members of a cluster compare levels.
+"""The server's version and level, and the cluster level that each feature requires.
 
 A *level* is one number for everything that nodes must agree on: the write commands and their
 options, the meaning of a log entry, the frames between nodes, and the files that one node copies
-from another. The members tell each other the levels of their programs, and the cluster works at the
-lowest. When all can do more, the primary raises the cluster's level by an entry of the log. It
-never falls. So nodes can be upgraded one after the other, and nothing is proposed that a member
-does not understand.
+from another. Members exchange their levels, and the cluster runs at the lowest. Once all support a
+higher one, the primary raises the cluster level with a log entry. It never decreases. This allows
+rolling upgrades: nothing is proposed that a member does not understand.
 
 Rule: a new write command, option or frame needs a new level here, and a line in this table.
-Commands name their level in their declaration (``kvstore/data/engine/command_declaration.py``). One level for each
+Commands name their level in their declaration (``kvstore/data/engine/command_declaration.py``). One
+level for each
 release is enough: those that are missing here were never released.
 
-| level | program | brought |
+| level | version | added |
 |---|---|---|
-| 1 | 0.1.0 | everything before members told each other their levels |
+| 1 | 0.1.0 | everything before members exchanged their levels |
 | 4 | 0.4.0 | revisions, cluster time, entries that hold many commands, databases, transactions, eviction, users, secrets |
-| 6 | 0.5.0 | envelopes around writes, deadlines that stay in Unix time, values that change in part, writes and scripts through any node |
-| 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, scripts that any node can end and whose calls any node can show, pipelines of scripts as one job, questions to all nodes, places for the ids of clients, settings for the whole cluster, loaded scripts in the state, nodes that tell each other which keys are used, long commands in parts, a witness |
+| 6 | 0.5.0 | envelopes around writes, expiries that stay in Unix time, partial updates of values, writes and scripts through any node |
+| 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, killing and tracing scripts from any node, script pipelines as one request, cluster queries, node numbers in client ids, settings for the whole cluster, loaded scripts in the state, key access gossip, chunked commands, a witness |
 | 8 | 0.7.0 | conditions of SET and DELEX, DELIFEQ, XACKDEL, XDELEX, XNACK, CLAIM of XREADGROUP, a new random draw for each SPOP of an entry, ACL rules that name commands of Redis 8 and Valkey 9 |
 """
 
@@ -29,31 +29,31 @@ from raft.core.messages import Program
 VERSION: Final = "0.7.0"
 PROGRAM: Final = Program(level=8, version=VERSION)
 
-USERS_LEVEL: Final = 4  # with all that 0.4.0 has brought: before it, a cluster is at level 1
+USERS_LEVEL: Final = 4  # with all features of 0.4.0; earlier clusters are at level 1
 ENVELOPES_LEVEL: Final = 6
 UNIX_DEADLINES_LEVEL: Final = 6
-BLOCKS_LEVEL: Final = 6  # from here on long values are kept in blocks
-SERVING_LEVEL: Final = 6  # from here on secondaries can hand writes and scripts to the primary
-SESSION_PLACES_LEVEL: Final = 6  # from here on each use of a session has a place of its own
-FUNCTIONS_LEVEL: Final = 6  # from here on there are libraries of functions
-HANDOVER_LEVEL: Final = 6  # from here on all keys can move to another store
-REPLICAS_LEVEL: Final = 6  # from here on there is a stream for replicas of other makers
-KILL_LEVEL: Final = 7  # from here on a secondary can have the primary end a script
-CALLS_LEVEL: Final = 7  # from here on the primary can tell a secondary what a script has called
-IDLE_TIMES_LEVEL: Final = 7  # from here on consumers of streams are idle in cluster time
-NEW_DUMPS_LEVEL: Final = 7  # from here on RESTORE takes dumps of Redis 8.6 and later
-DATABASES_LEVEL: Final = 7  # from here on there may be more databases than 16
-SELECTORS_LEVEL: Final = 7  # from here on the rules of users may have selectors
-KEY_USES_LEVEL: Final = 7  # from here on nodes tell which keys their clients use
-ALL_NODES_LEVEL: Final = 7  # from here on nodes answer each other's questions
-CLIENT_PLACES_LEVEL: Final = 7  # from here on members have places, for the ids of clients
-SETTINGS_LEVEL: Final = 7  # from here on CONFIG SET holds at all nodes
-LOADED_SCRIPTS_LEVEL: Final = 7  # from here on all nodes have what SCRIPT LOAD brings
-STEPS_LEVEL: Final = 7  # from here on the jobs of secondaries can have several steps
-PARTS_LEVEL: Final = 7  # from here on members speak protocol 7 of Raft: long commands are in parts
-WITNESS_LEVEL: Final = 7  # from here on a member may be a witness
-NEWER_RULES_LEVEL: Final = 8  # from here on ACL rules may name commands of Redis 8 and Valkey 9
-DRAWS_LEVEL: Final = 8  # from here on each SPOP of a transaction or script has its own seed
-CONDITIONS_LEVEL: Final = 8  # from here on there are IFNE, IFDEQ, IFDNE, DIGEST and DELIFEQ
-STREAM_CLAIMS_LEVEL: Final = 8  # from here on there are XNACK, XDELEX, XACKDEL and their options
-FIELD_EXPIRY_LEVEL: Final = 8  # from here on Redis replicas are told when hash fields expire
+BLOCKS_LEVEL: Final = 6  # long values are stored in blocks
+SERVING_LEVEL: Final = 6  # secondaries forward writes and scripts to the primary
+SESSION_PLACES_LEVEL: Final = 6  # each use of a session has its own position in their order
+FUNCTIONS_LEVEL: Final = 6  # function libraries
+HANDOVER_LEVEL: Final = 6  # migration of all keys to another store
+REPLICAS_LEVEL: Final = 6  # the replication stream for Redis replicas
+KILL_LEVEL: Final = 7  # a secondary can ask the primary to kill a script
+CALLS_LEVEL: Final = 7  # the primary can report a script's calls to a secondary
+IDLE_TIMES_LEVEL: Final = 7  # idle times of stream consumers count in cluster time
+NEW_DUMPS_LEVEL: Final = 7  # RESTORE accepts dumps of Redis 8.6 and later
+DATABASES_LEVEL: Final = 7  # more than 16 databases
+SELECTORS_LEVEL: Final = 7  # ACL selectors
+KEY_USES_LEVEL: Final = 7  # nodes gossip key accesses (LRU/LFU)
+ALL_NODES_LEVEL: Final = 7  # nodes answer cluster queries
+CLIENT_PLACES_LEVEL: Final = 7  # members have node numbers, for client ids
+SETTINGS_LEVEL: Final = 7  # CONFIG SET applies to every node
+LOADED_SCRIPTS_LEVEL: Final = 7  # SCRIPT LOAD is replicated
+STEPS_LEVEL: Final = 7  # forwarded script requests can have several steps
+PARTS_LEVEL: Final = 7  # Raft protocol 7: long commands are chunked
+WITNESS_LEVEL: Final = 7  # a member may be a witness
+NEWER_RULES_LEVEL: Final = 8  # ACL rules may name commands of Redis 8 and Valkey 9
+DRAWS_LEVEL: Final = 8  # each SPOP of a transaction or script has its own seed
+CONDITIONS_LEVEL: Final = 8  # IFNE, IFDEQ, IFDNE, DIGEST and DELIFEQ
+STREAM_CLAIMS_LEVEL: Final = 8  # XNACK, XDELEX, XACKDEL and their options
+FIELD_EXPIRY_LEVEL: Final = 8  # expiries of hash fields are sent to Redis replicas

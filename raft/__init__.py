@@ -1,4 +1,4 @@
-"""Raft: several machines hold one state. Any minority of them may fail.
+"""Raft: a state machine replicated across several machines, of which any minority may fail.
 
 ``README.md`` in this folder has an example. Write a ``State`` with three methods, and give
 it to a ``Replica``, which runs one node. ``raft.testing`` runs a whole cluster within a test.
@@ -65,7 +65,7 @@ __all__ = [
     "end_process",
 ]
 
-# The light ones first.
+# Cheapest imports first.
 _MODULES = (
     *("version", "errors", "membership", "config", "disk_format", "tls", "sockets"),
     *("machine", "state", "node", "replica"),

@@ -1,10 +1,11 @@
-"""How a ``Replica`` lets nodes in and takes them out.
+"""Adds and removes members on behalf of a ``Replica``.
 
-Only the leader can. Another node asks it by a question (``raft/transport/admin_requests.py``), which needs the
-cluster's secret. The question is a JSON array: the cluster, the change, its argument. So is the
-answer: empty, or the name of an error and its text.
+Only the leader can. Another node forwards the change as an admin request
+(``raft/transport/admin_requests.py``), which needs the cluster's secret. The request is a JSON
+array: the cluster, the change, its argument. So is the reply: empty, or the name of an error and
+its text.
 
-A question is answered on its own thread, ``greet-peer``.
+Each admin request is served on its own thread, ``greet-peer``.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ from raft.transport.links import REFUSED
 from raft.transport.peer_auth import StrangerError, Trust
 from raft.util.json_input import parse_json
 
-# Stands for whoever listens at an address. It must differ from ``NO_CLUSTER``: a handshake that is
-# addressed to that one entitles its caller to a question.
+# Stands for whichever node listens at an address. It must differ from ``NO_CLUSTER``: a handshake
+# addressed to that id entitles the caller to an admin request.
 UNKNOWN_ID: Final = "f" * 16
 _ROLE: Final = '["role"]'
 _ERRORS: Final = {
@@ -45,17 +46,17 @@ def parse_address(address: str) -> tuple[str, int]:
     """The host and the port. Raises ValueError."""
     host, _, port = address.rpartition(":")
     if not (host and port.isascii() and port.isdigit() and 0 < int(port) < 65536):
-        raise ValueError(f"{address!r} is no address: write host:port, such as 10.0.0.1:7001")
+        raise ValueError(f"{address!r} is not an address: write host:port, such as 10.0.0.1:7001")
     return host.strip("[]"), int(port)
 
 
 def role_answer(*, is_witness: bool) -> bytes:
-    """What a node says when a leader asks it ``_ROLE``, before it lets that node in."""
+    """A node's reply to ``_ROLE_REQUEST``, which a leader sends before adding it."""
     return b'"witness"' if is_witness else b'"full"'
 
 
 class Members:
-    """Changes the members, at any node."""
+    """Adds and removes members from any node, forwarding to the leader."""
 
     def __init__(self, node: RaftNode, trust: Trust, *, forward: bool = True) -> None:
         """Without ``forward``, ``change`` raises on a follower instead of asking the leader."""
@@ -90,7 +91,7 @@ class Members:
             )
             failure = parse_json(answer)
         except ConnectionRefusedError as error:
-            raise NoLeaderError(f"the leader {leader.node_id} has ended; try again") from error
+            raise NoLeaderError(f"the leader {leader.node_id} has exited; try again") from error
         except StrangerError as error:  # while the secret is being changed
             raise NotLeaderError(leader) from error
         except (OSError, FrameError, ValueError) as error:
@@ -101,7 +102,7 @@ class Members:
             raise _ERRORS.get(name, NoLeaderError)(text)
 
     def answer(self, question: bytes) -> bytes:
-        """Do what another node asks for."""
+        """Serve an admin request from another node."""
         try:
             match parse_json(question):
                 case ["role"]:
@@ -117,7 +118,7 @@ class Members:
     # ---- On the leader ----
 
     def _settled(self) -> Membership:
-        """The members, as soon as they may change. A newcomer gets its vote by a change of its own."""
+        """Wait until the membership may change. Promoting a learner is a change of its own."""
         node, until_s = self._node, time.monotonic() + self._patience_s
         while True:
             node.wait_until_applied()
@@ -148,14 +149,14 @@ class Members:
                     raise
 
     def _add(self, address: str) -> None:
-        """Return when it votes: until then, the cluster does not bear the failures that people count on."""
+        """Add a node and wait until it votes: only then does it add fault tolerance."""
         member_id, until_s = self._let_in(address), time.monotonic() + self._patience_s
         while not self._settled().is_voter(member_id) and time.monotonic() < until_s:
             link = self._node.driver.links.get(member_id)
             if link is not None and (refusal := link.last_error).startswith(REFUSED):
                 self._commit(member_id, None)
                 raise ValueError(
-                    f"{address} is not let in, but {refusal}. If it has founded a cluster by mistake, "
+                    f"{address} was not added: {refusal}. If it has bootstrapped a cluster by mistake, "
                     "start it with an empty directory, and without found=True"
                 )
             time.sleep(TICK_S)
@@ -190,7 +191,7 @@ class Members:
         return newcomer.member_id
 
     def _is_witness(self, host: str, port: int) -> bool:
-        """What the node there says. Raises BusyError, or ValueError if it is not for this cluster."""
+        """Ask the node for its role. Raises BusyError, or ValueError if it fails authentication."""
         node = self._node
         try:
             answer = ask(
@@ -199,20 +200,20 @@ class Members:
                 timeout_s=self._patience_s,
             )
         except StrangerError as error:
-            raise ValueError(f"the node at {host}:{port} is not let in: {error}") from error
+            raise ValueError(f"the node at {host}:{port} was not added: {error}") from error
         except (OSError, FrameError) as error:
             raise BusyError(f"the node at {host}:{port} did not answer ({error})") from error
         return answer == role_answer(is_witness=True)
 
     def _who_listens(self, there: Member) -> Hello:
-        """Raises BusyError, or ValueError if that node is not for this cluster."""
+        """Return the node's Hello. Raises BusyError, or ValueError if it fails authentication."""
         it = f"the node at {there.node_id}"
         try:
             answer = self._node.peers.who_listens(there)
         except ConnectionRefusedError as error:
             raise BusyError(f"no node answers at {there.node_id}: start it first") from error
         except (StrangerError, ssl.SSLCertVerificationError) as error:
-            raise ValueError(f"{it} is not let in: {error}") from error
+            raise ValueError(f"{it} was not added: {error}") from error
         except (OSError, FrameError) as error:
             raise BusyError(
                 f"no node answers at {there.node_id} ({error}): see that it runs, and has the same "

@@ -1,14 +1,15 @@
-"""One server of a cluster, as its program sees it.
+"""``RaftNode``: the application's interface to one server of a cluster.
 
     node = RaftNode(config, identity, disk, machine, listener, ...)
     node.start()
-    done = node.propose([b"command"])      # it is applied; done.results has what it came to
+    done = node.propose([b"command"])      # applied; done.results has the results
 
-These are public: ``peers``, ``loop``, ``disk``, ``cluster_clock``, and in ``driver`` all others. Any
-thread may read their fields. To change one, hold ``driver.changing``.
+These are public: ``peers``, ``loop``, ``disk``, ``cluster_clock``, and in ``driver`` all other
+components. Any thread may read their fields. To change one, hold ``driver.core_lock``.
 
-Its threads are ``raft-loop``, which hears everybody and does all that is quick (``raft/transport/event_loop.py``), and
-one for each kind of work that may take long. ``raft/driver/driver.py`` explains how they work together.
+Its threads are the event loop ``raft-loop``, which serves all sockets and does all quick work
+(``raft/transport/event_loop.py``), and one for each kind of slow work. ``raft/driver/driver.py``
+explains how they cooperate.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from raft.util.fatal import Guard
 
 STOP_TIMEOUT_S: Final = 30.0  # the state is saved once more, which takes longest
 
-# Members that ``RaftNode`` had up to version 0.5.0, for programs that use them, and where they are now.
+# Attributes that ``RaftNode`` had up to version 0.5.0, kept for compatibility, and their new homes.
 _MOVED: Final[Mapping[str, Callable[[RaftNode], object]]] = {
     "taken_bytes": attrgetter("driver.callers.taken_bytes"),
     "is_removed": attrgetter("driver.core.is_removed"),
@@ -82,7 +83,7 @@ class RaftNode:
         upkeep: Callable[[], Iterable[Sequence[bytes]]] = tuple,
         on_notice: Callable[[bytes], None] = lambda data: None,
     ) -> None:
-        """``disk`` and ``machine`` have what this node knows. Close them after ``stop``.
+        """``disk`` and ``machine`` hold this node's log and state. Close them after ``stop``.
 
         If the ``disk`` is a witness's, the ``machine`` has to be a ``WitnessMachine``.
 
@@ -90,19 +91,20 @@ class RaftNode:
         this process.
 
         ``on_step_down`` is called when this node has lost the leadership. ``on_fatal`` is called
-        with the error that a thread died of. The node can't go on, and its peers count on it: so call
-        ``abort`` there, or end the process. ``upkeep`` is called ten times a second while this node
-        leads, and returns commands to propose, lot by lot: the next one is taken when the one before
-        it has been applied. ``on_notice`` gets what another node has said by its ``peers``.
+        with the error that killed a thread. The node can't continue, and its peers count on it: so
+        call ``abort`` there, or exit the process. ``upkeep`` is called ten times a second while
+        this node leads, and returns batches of commands to propose: each is fetched once the
+        previous one is applied. ``on_notice`` receives the app messages that other nodes send
+        through their ``peers``.
         """
         self.config = config
         self.identity = identity
         self.disk = disk
         self._address = address
         self.boot_id = boot_id
-        self.loop = listener.loop  # the thread that hears the peers; it can hear others too
-        # The core may be damaged if an assertion fails. Without this, only the client's thread that
-        # met it would end.
+        self.loop = listener.loop  # the event loop; the application may register its own sockets
+        # A failed assertion means that the core may be corrupt. Without this guard, only the
+        # calling thread would die.
         self._own_bugs = Guard(on_fatal, AssertionError)
         self._listener = listener
         self.driver: Driver = Driver(
@@ -145,7 +147,7 @@ class RaftNode:
             trust=self._listener.trust,
         )
 
-    if not TYPE_CHECKING:  # so that a misspelt name is still found out
+    if not TYPE_CHECKING:  # so that type checkers still catch misspelt names
 
         def __getattr__(self, name: str) -> object:
             if name not in _MOVED:
@@ -165,7 +167,7 @@ class RaftNode:
         self._listener.start(self._inbox)
 
     def abort(self) -> None:
-        """After a fault: answer nobody from now on, and save nothing. Waits for nothing; ``stop`` follows."""
+        """After a fatal error: stop replying, and save nothing. Does not block; call ``stop`` next."""
         with self._lock:
             self.driver.applier.abort_locked()
             self.loop.on_turn = self.driver.last_turn
@@ -183,9 +185,9 @@ class RaftNode:
             return list(driver.links.values())
 
     def stop(self) -> None:
-        """Save the state and end all threads. Writes that still wait end in OutcomeUnknownError."""
+        """Save the state and stop all threads. Pending writes fail with OutcomeUnknownError."""
         links = self._end_work("the node is stopping")
-        self._listener.close()  # and with it the loop, after one more turn
+        self._listener.close()  # and with it the loop, after one more iteration
         for link in links:
             link.close()
         self.driver.keeper.stop()
@@ -193,22 +195,22 @@ class RaftNode:
             if thread.is_alive() and thread is not threading.current_thread():
                 thread.join(timeout=STOP_TIMEOUT_S)
 
-    # ---- Hooks for a program that serves many clients ------------------------------------------
+    # ---- Hooks for an application with many clients -- ------------------------------------------
 
     def call_each_turn(self, call: Callable[[], float | None]) -> None:
-        """From now on the loop calls this in each turn: the moment to propose what has gathered.
+        """Have the event loop run ``call`` in each iteration, to propose accumulated writes.
 
-        It returns after how many seconds it has to be called again at the latest, or None.
+        It returns the most seconds until it must be called again, or None.
         """
         self.driver.on_propose = call
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        """Let the loop make this call: before it answers the writes that are being applied, if any are."""
+        """Run ``call`` on raft-loop, before the callbacks of any writes now being applied."""
         self.driver.calls.append(call)
         self.driver.loop.wake()
 
     def hold_back_when(self, is_so: Callable[[], bool]) -> None:
-        """While this is true, no writes of other nodes are taken. Wake the loop when it ends."""
+        """Hold queued and forwarded writes while ``is_so()``. Wake the loop when that ends."""
         self.driver.callers.holds_back = is_so
 
     # ---- Writes --------------------------------------------------------------------------------
@@ -244,30 +246,31 @@ class RaftNode:
         basis: int | None = None,
         keeps_place: bool = False,
     ) -> None:
-        """Replicate commands without waiting; ``on_done`` is called when that has ended.
+        """Replicate commands without blocking. Continues in ``on_done``, normally on raft-loop.
 
-        It is called once, on any thread, perhaps before this method returns. It must be quick,
-        because that thread may have peers to listen to. ``Pending`` explains what it gets.
+        ``on_done`` is called once, on any thread, perhaps before this method returns. It must be
+        quick, because it may block the event loop. ``PendingRequest`` describes its argument.
 
-        Long commands travel in parts, and later writes pass them meanwhile (``raft/requests/chunked_writes.py``).
-        With ``keeps_place`` those wait instead.
+        Long commands are chunked, and later writes overtake them
+        (``raft/requests/chunked_writes.py``). With ``keeps_place`` those wait instead.
 
-        ``blind`` says that the results are known beforehand. With ``NodeConfig.async_replication``
-        such commands are done as soon as this node's own disk has them, unless an earlier one may refuse
-        them (``StateMachine.may_refuse_others``).
+        ``ack_before_apply`` says that the results are known in advance. With
+        ``NodeConfig.async_replication`` such commands complete once they are on this node's disk,
+        unless an earlier command may refuse them (``StateMachine.may_refuse_others``).
 
-        With ``may_follow`` it does not matter who leads: this node hands the commands to the leader. If
-        there is none, or it loses the leadership, ``on_done`` gets AskAgainError as soon as another one
-        takes writes, and if the commands are certainly not done.
+        With ``forward_to_leader``, a follower forwards the commands to the leader. If there is
+        none, or it loses the leadership, ``on_done`` gets AskAgainError as soon as another leader
+        accepts writes, provided that the commands were definitely not executed.
 
-        ``needs_stamp`` says that the commands lack the time: whoever appends them has the state machine
-        add it (``StateMachine.stamped``).
+        ``needs_timestamp`` says that the commands have no timestamp yet: the node that appends them
+        has the state machine add it (``StateMachine.stamped``).
 
-        ``basis`` is the index up to which the caller knew the state: see ``outdate``. None: it does not
-        matter.
+        ``acl_index`` is the index of the state against which the caller checked the commands: see
+        ``reject_older_than``. None: any.
 
-        Raises NotLeaderError, NoLeaderError, BusyError, NoSpaceError, OutdatedError or TooLargeError.
-        Then nothing was proposed. ``on_done`` may get the same, or OutcomeUnknownError.
+        Raises NotLeaderError, NoLeaderError, BusyError, NoSpaceError, OutdatedError or
+        TooLargeError. Then nothing was proposed. ``on_done`` may get the same, or
+        OutcomeUnknownError.
         """
         _check_sizes(commands)
         size_bytes = sum(map(len, commands))
@@ -287,17 +290,17 @@ class RaftNode:
             driver.callers.write(pending)
 
     def outdate(self, index: int) -> None:
-        """From now on, no commands are proposed whose callers knew less of the state than this index.
+        """From now on, reject commands whose ``acl_index`` is below ``index``.
 
-        They end with OutdatedError, and their callers look at the state again. This is for what
-        callers check beforehand, such as who may write.
+        They fail with OutdatedError, and their callers check the state again. This is for checks
+        made before proposing, such as permissions.
         """
         with self.driver.changing:
             callers = self.driver.callers
             callers.least_basis = max(callers.least_basis, index)
 
     def wait_until_applied(self) -> int:
-        """Return when the state machine has all that was proposed before this call; the term.
+        """Block until everything proposed before this call is applied. Returns the term.
 
         Unlike ``read_barrier`` this asks nobody, so another node may lead by now. Raises
         NotLeaderError or NoLeaderError.
@@ -317,7 +320,7 @@ class RaftNode:
     # ---- Reads ---------------------------------------------------------------------------------
 
     def read_barrier(self, *, may_follow: bool = False, needs_stamp: bool = False) -> Pending:
-        """Return when the state machine has every write that was done before this call.
+        """Block until the state machine has every write that completed before this call.
 
         Then a read of it is linearizable. Raises what ``read_later`` raises.
         """
@@ -330,15 +333,15 @@ class RaftNode:
         may_follow: bool = False,
         needs_stamp: bool = False,
     ) -> None:
-        """``read_barrier`` without waiting: ``on_done`` is called as by ``propose_later``.
+        """Non-blocking ``read_barrier``. Continues in ``on_done``, as ``propose_later`` does.
 
-        With ``may_follow`` a follower reads too, after it has asked the leader. Then
-        ``Pending.cluster_ms`` decides what has expired, and the caller looks at ``is_outdated``
-        when it has the state machine to itself. ``needs_stamp`` is for a read that has found
-        something expired: see ``raft/requests/follower_reads.py``.
+        With ``forward_to_leader`` a follower reads too, after getting the read index from the
+        leader. Then ``PendingRequest.cluster_ms`` decides what has expired, and the caller checks
+        ``is_outdated`` once it has locked the state machine. ``needs_timestamp`` is for a read that
+        found something expired: see ``raft/requests/follower_reads.py``.
 
         Raises NotLeaderError or NoLeaderError. These are also the only errors that ``on_done`` can
-        get. With ``needs_stamp`` the first can be BusyError or NoSpaceError too.
+        get. With ``needs_timestamp`` the first can be BusyError or NoSpaceError too.
         """
         driver = self.driver
         deadline_s = driver.callers.deadline_s()
@@ -352,7 +355,7 @@ class RaftNode:
                 driver.callers.read(reader)
 
     def is_outdated(self, reader: Pending) -> bool:
-        """Whether the term has changed since this read began: then it has to begin anew."""
+        """Whether the term has changed since this read began, so that it must be retried."""
         return reader.term != self._core.term
 
     def check_leading(self) -> None:
@@ -360,7 +363,7 @@ class RaftNode:
         with self._lock:
             self.driver.callers.check_leading()
 
-    # ---- Who leads -----------------------------------------------------------------------------
+    # ---- Leadership ----------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
@@ -369,7 +372,7 @@ class RaftNode:
 
     @property
     def term(self) -> int:
-        """The present term, as far as this node knows."""
+        """The current term, as far as this node knows."""
         return self._core.term
 
     @property
@@ -402,7 +405,7 @@ class RaftNode:
         return None
 
     def transfer_leadership(self, target: MemberId | None = None) -> Member:
-        """Let another voter lead, or (None) the one whose log is furthest; returns who leads then.
+        """Transfer leadership to ``target``, or to the most up-to-date voter. Returns the new leader.
 
         Raises NotLeaderError or NoLeaderError, or BusyError if nobody has taken over in time.
         """
@@ -430,25 +433,25 @@ class RaftNode:
 
     @property
     def membership(self) -> Membership:
-        """Who belongs to the cluster, as far as this node knows."""
+        """The latest membership that this node knows."""
         return self._core.membership
 
     def settled_membership(self) -> Membership:
-        """Who belongs to the cluster, by a change that can't be taken back any more.
+        """The latest membership, provided that it is committed.
 
-        Raises NotLeaderError, NoLeaderError, or BusyError while a change is under way.
+        Raises NotLeaderError, NoLeaderError, or BusyError while a change is in progress.
         """
         with self._lock:
             self.driver.callers.check_leading()
             if not self._core.membership_is_settled:
-                raise BusyError("a change of members is under way; try again")
+                raise BusyError("a change of members is in progress; try again")
             return self._core.membership
 
     def change_members(self, present: Membership, changed: Membership) -> None:
         """Replace the ``present`` membership, and wait until that is applied.
 
         See ``RaftCore.change_membership`` for what may change. Raises what ``propose`` raises;
-        BusyError also if ``present`` no longer is.
+        BusyError also if ``present`` is outdated.
         """
 
         def begin(on_done: Callable[[Pending], None]) -> None:
@@ -464,10 +467,10 @@ class RaftNode:
 
         wait_for(begin)
 
-    # ---- What time it is -----------------------------------------------------------------------
+    # ---- Cluster time -- -----------------------------------------------------------------------
 
     def stamp_ms(self) -> int:
-        """Cluster time, for a command. Raises NotLeaderError or NoLeaderError.
+        """The cluster time to use as a command's timestamp. Raises NotLeaderError or NoLeaderError.
 
         A node that has just started only guesses the time. In the log, its guess would be the time
         for all.
@@ -479,22 +482,22 @@ class RaftNode:
         return self.cluster_clock.now_ms()
 
     def due_clock_offset_ms(self, agreed_ms: int) -> int | None:
-        """See ``ClusterClock.due_offset_ms``."""
+        """The new offset of Unix time to propose, if any: see ``ClusterClock.due_offset_ms``."""
         with self._lock:
             return self.cluster_clock.due_offset_ms(self._core.membership.voters, agreed_ms)
 
-    # ---- How the node is -----------------------------------------------------------------------
+    # ---- Status -------- -----------------------------------------------------------------------
 
     def status(self) -> NodeStatus:
-        """How this node and its cluster are."""
+        """The current status of this node and its cluster."""
         return status_of(self.driver)
 
     @property
     def stands_still(self) -> str:
-        """Why this node's state no longer follows the log; "" if it does."""
+        """Why this node has stopped applying the log; "" if it has not."""
         return self.driver.audit.trouble or self.driver.applier.halt
 
-    # ---- The state and the log, for copies of them ---------------------------------------------
+    # ---- Access to the state and log, for backups  ---------------------------------------------
 
     def save_state(self) -> None:
         """Have the state machine save its state now. Raises OSError if that can't be done.
@@ -511,9 +514,9 @@ class RaftNode:
             raise OSError(driver.keeper.trouble)
 
     def log_after(self, index: int) -> Iterator[Sequence[Entry]]:
-        """The entries of this node's log after ``index``, committed or not, a part at a time.
+        """Yield this node's log entries after ``index`` in batches, committed or not.
 
-        Raises IndexError if the log lets go of some of it meanwhile.
+        Raises IndexError if some of them are compacted meanwhile.
         """
         last_index = self.disk.last_index
         while index < last_index:

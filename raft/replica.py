@@ -1,12 +1,12 @@
-"""The library's front door: one object runs a node.
+"""``Replica``: the library's high-level API, one object that runs a node.
 
-It wires what ``raft/node.py`` needs, with defaults, and sees to how a node gets into a cluster: one
-node founds it, and any member lets others in (``raft/membership_changes.py``). Programs with larger states, or
-settings of their own for the log, wire a ``RaftNode`` themselves, as this module does.
+It wires up ``raft/node.py`` with defaults, and handles joining a cluster: one node bootstraps it,
+and any member adds others (``raft/membership_changes.py``). Applications with larger states, or
+their own log settings, wire up a ``RaftNode`` themselves, as this module does.
 
-Rule 1: a fault ends the node, never the process. The thread ``raft-failure`` clears up after it.
-Rule 2: while members of older versions are there, this node does nothing that they don't know. The
-leader notices when all are upgraded, and puts that into the log.
+Rule 1: a fatal error stops the node, never the process. The thread ``raft-failure`` cleans up.
+Rule 2: while members run older versions, this node uses nothing that they don't support. The leader
+detects when all are upgraded, and logs that in an entry.
 """
 
 from __future__ import annotations
@@ -53,22 +53,23 @@ _REMOVED: Final = "this node was removed from its cluster"
 
 
 def end_process(error: BaseException) -> None:
-    """An ``on_fatal`` callback that logs the error and ends the process with exit status 1."""
-    log.critical("the process ends: a thread of Raft died of %r", error, exc_info=error)
+    """An ``on_fatal`` callback that logs the error and exits the process with status 1."""
+    log.critical("exiting: a Raft thread failed with %r", error, exc_info=error)
     logging.shutdown()
     os._exit(1)
 
 
 class Replica:
-    """A state that other machines hold too, and that survives the loss of any minority of them.
+    """One node of a replicated state, which survives the loss of any minority of nodes.
 
-    A command that ``propose`` has returned from is on the disks of a majority. It survives the
-    death of any minority, and a power failure of all. Three nodes bear the loss of one, five that
-    of two. Every method can be called from any thread, but not from a method of the ``State``.
+    Once ``propose`` returns, the command is on the disks of a majority. It survives the loss of any
+    minority, and a power failure of all. Three nodes tolerate one failure, five tolerate two. Every
+    method can be called from any thread, but not from a method of the ``State``.
 
-    Every node takes calls. One of them, the *leader*, puts them in order. If it dies, another one
-    leads within a second. If it hangs or is cut off, that takes as long as ``NodeConfig`` says. Calls
-    wait meanwhile, for twice the longest election timeout at most. Long commands also wait for each other.
+    Every node accepts calls. One of them, the *leader*, orders them. If it dies, another one leads
+    within a second. If it hangs or is partitioned, that takes the election timeout of
+    ``NodeConfig``. Calls wait meanwhile, for at most twice the longest election timeout. Long
+    commands also wait for each other.
     """
 
     def __init__(
@@ -92,11 +93,12 @@ class Replica:
 
         ``address`` is ``host:port``, where this node listens and the others reach it.
 
-        A new node belongs to no cluster. Give ``found=True`` to one node, and only at its very
-        first start: it founds the cluster. The others wait until a member calls ``add_member`` with
-        their address.
+        A new node belongs to no cluster. Pass ``found=True`` to one node, and only at its very
+        first start: it bootstraps the cluster. The others wait until a member calls ``add_member``
+        with their address.
 
-        A ``witness`` votes and keeps the newest log, but takes no calls, and ``state`` is not used. It is for a
+        A ``witness`` votes and keeps the newest log, but takes no calls, and ``state`` is not used.
+        It is for a
         small third machine. Give it at every start of that node, and a large ``log_bytes_max`` too.
 
         With ``forward=False`` only the leader takes ``propose``, ``read``, ``add_member`` and
@@ -104,24 +106,26 @@ class Replica:
 
         ``name`` is how the others call this node; the default is its address.
 
-        ``on_fatal`` is called with the error when a fault has ended this node, for instance a broken
-        disk. By then it is closed, and its methods raise FailedError. Pass ``raft.end_process`` to
-        have the process exit then.
+        ``on_fatal`` is called with the error when a fatal error, such as a broken disk, has stopped
+        this node. By then it is closed, and its methods raise FailedError. Pass
+        ``raft.end_process`` to exit the process then.
 
-        Only nodes that know the ``secret`` are let in. Of several, this node proves the first and
-        believes all; "" among them lets in nodes that have none. With ``tls`` all connections are
-        encrypted, and both ends show a certificate; with ``tls_optional`` only where both ends can.
-        ``transport`` is for tests: see ``raft.testing``.
+        Only nodes that know the ``secret`` are accepted. Given several, this node authenticates
+        with the first and accepts all; "" among them accepts nodes that have none. With ``tls`` all
+        connections are encrypted, and both ends present a certificate; with ``tls_optional`` only
+        where both ends can. ``transport`` is for tests: see ``raft.testing``.
 
-        Raises DataDirError or StateError if the directory is damaged, in use or of the other kind of node,
-        AddressError if the port is in use, CertificateError, ValueError, OSError, or what ``State.load`` or
+        Raises DataDirError or StateError if the directory is damaged, in use or of the other kind
+        of node,
+        AddressError if the port is in use, CertificateError, ValueError, OSError, or what
+        ``State.load`` or
         ``State.save`` does.
         """
         if found and witness:
-            raise ValueError("a witness has no state, so it can't found a cluster")
+            raise ValueError("a witness has no state, so it can't bootstrap a cluster")
         self._address = parse_address(address)
         self._config = config or NodeConfig()
-        self._config.in_ticks()  # wrong times are refused now, not when a cluster lets this node in
+        self._config.in_ticks()  # reject invalid timeouts now, not when this node joins
         self._trust = _trust(secret, tls, tls_optional, transport)
         self._on_fatal = on_fatal
         self._forward = forward
@@ -139,7 +143,7 @@ class Replica:
             open_log, self._directory, self._config.log_bytes_max, is_witness=witness
         )
         self._disk = self._open_log()
-        with ExitStack() as undo:  # if something fails: the program may try again
+        with ExitStack() as undo:  # on failure, so that the application may try again
             undo.callback(self._disk.close)
             self._machine = (
                 WitnessMachine(self._directory) if witness else StateFile(self._directory, state)
@@ -158,15 +162,15 @@ class Replica:
             self._begin(found=found)
             undo.pop_all()
 
-    # ---- Into a cluster ------------------------------------------------------------------------
+    # ---- Joining a cluster ---------------------------------------------------------------------
 
     def _begin(self, *, found: bool) -> None:
-        """Go on in the cluster, found one, or wait until one lets this node in."""
+        """Resume in the cluster, bootstrap one, or wait to be added to one."""
         me = self._disk.identity
         assert me is not None
         if me.cluster_id:
             self._start()
-        elif found or self._disk.last_index:  # the second: founding was interrupted
+        elif found or self._disk.last_index:  # the second: a bootstrap was interrupted
             if not self._disk.last_index:
                 host, port = self._address
                 founder = Member(me.member_id, me.node_id, host, port, port, voter=True)
@@ -177,7 +181,7 @@ class Replica:
             self._listener.introduce(me, on_invited=self._on_invited)
 
     def _reopen_log(self) -> None:
-        """Read the log anew. A node recovers from what it held when it was opened."""
+        """Reopen the log: a node recovers from what the log held when it was opened."""
         self._disk.close()
         self._disk = self._open_log()
 
@@ -185,17 +189,17 @@ class Replica:
         try:
             self._enter(cluster_id)
         except OSError as error:
-            # It is of the disk. The listener would take it for one of the connection.
+            # A disk error, which the listener would mistake for a connection error.
             self._fail(error)
 
     def _enter(self, cluster_id: str) -> None:
-        """This node belongs to a cluster from now on."""
+        """Persist the cluster id, and start the node."""
         with self._lock:
             if self._node is not None or self._is_closed:
                 return
             assert self._disk.identity is not None
             self._disk.save_identity(self._disk.identity._replace(cluster_id=cluster_id))
-            self._reopen_log()  # founding has written to it
+            self._reopen_log()  # the bootstrap has written to it
             self._start()
 
     def _start(self) -> None:
@@ -216,17 +220,17 @@ class Replica:
         self._has_entered.set()
 
     def _due_agreement(self) -> Iterator[Sequence[bytes]]:
-        """For the leader: the entry which says that all members are upgraded, once that is so."""
+        """On the leader: yield the PROTOCOL entry once all members are upgraded."""
         node = self._node
         if node is None or self._machine.protocol >= PROTOCOL:
             return
         if all(each.protocol >= PROTOCOL for each in node.peers.programs()):
             yield [_AGREEMENT]
 
-    # ---- The end -------------------------------------------------------------------------------
+    # ---- Shutdown ------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Hand the leadership over, save the state and stop. Does nothing the second time."""
+        """Transfer leadership, save the state and stop. Idempotent."""
         with self._closing:
             with self._lock:
                 self._is_closed = True
@@ -247,7 +251,7 @@ class Replica:
                 self._disk.close()
 
     def abort(self) -> None:
-        """Fall silent at once, as if the process were killed. ``close`` then saves nothing."""
+        """Stop responding at once, as if the process were killed. ``close`` then saves nothing."""
         with self._lock:
             self._is_closed = True
             node = self._node
@@ -255,13 +259,13 @@ class Replica:
             node.abort()
 
     def _fail(self, error: BaseException) -> None:
-        """A thread of the node is about to die of this error."""
+        """Handle a thread's fatal error: abort, then close and call ``on_fatal`` on raft-failure."""
         with self._lock:
             if self._fault is not None:
                 return
             self._fault = error
         self.abort()
-        log.critical("the node ends because of %r", error, exc_info=error)
+        log.critical("stopping the node because of %r", error, exc_info=error)
 
         def clear_up() -> None:
             try:
@@ -282,12 +286,12 @@ class Replica:
 
     def _check_sound(self) -> None:
         if self._fault is not None:
-            text = f"this node has failed: {self._fault!r}. Mend the cause, and start it anew"
+            text = f"this node has failed: {self._fault!r}. Fix the cause, and restart it"
             raise FailedError(text) from self._fault
 
     @contextmanager
     def _running(self) -> Iterator[RaftNode]:
-        """The node, for one call. If that fails because of a fault, the error says so."""
+        """Yield the node for one call. Raises FailedError if a fatal error has stopped it."""
         self._check_sound()
         node = self._node
         if node is None or self._is_closed:
@@ -319,7 +323,7 @@ class Replica:
         - NoLeaderError, NotLeaderError: no majority is reached from here. Try later, or elsewhere.
         - BusyError, NoSpaceError: not now, try again later.
         - TooLargeError: the command has more than 79 MiB.
-        - FailedError: a fault has ended this node.
+        - FailedError: a fatal error has stopped this node.
         - OutcomeUnknownError: the command may have been applied, or may still be. Trying again can
           apply it twice, so let the state recognise a command that comes again.
 
@@ -331,7 +335,7 @@ class Replica:
         with self._running() as node:
             self._check_callable(node)
             if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
-                node.read_barrier(may_follow=True)  # it may only not have applied that yet
+                node.read_barrier(may_follow=True)  # it may just not have applied the upgrade yet
             may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
             while done is None:
@@ -343,11 +347,11 @@ class Replica:
         return result
 
     def read(self, look: Callable[[], T]) -> T:
-        """Call ``look``, which sees every command that was applied anywhere before this call.
+        """Linearizable read: call ``look``, which sees every command applied anywhere before.
 
         Returns its result. No command is applied while ``look`` runs, so make it quick. Raises
-        NoLeaderError or NotLeaderError if no majority is reached from here, or FailedError. To look at
-        the state without this is possible too, but may show what was true some time ago.
+        NoLeaderError or NotLeaderError if no majority is reachable, or FailedError. Reading the
+        state directly is possible too, but may be stale.
         """
         while True:
             with self._running() as node:
@@ -369,7 +373,7 @@ class Replica:
     def wait_for_leader(self, timeout_s: float) -> Member | None:
         """The leader, as soon as there is one. None if there is none within ``timeout_s``.
 
-        A new node first waits until a cluster lets it in.
+        A new node first waits until it is added to a cluster.
         """
         until_s = time.monotonic() + timeout_s
         if not self._has_entered.wait(timeout_s):
@@ -386,21 +390,23 @@ class Replica:
             return node.transfer_leadership()
 
     def add_member(self, address: str) -> None:
-        """Let the node at ``address`` into the cluster. Does nothing if it is a member already.
+        """Add the node at ``address`` to the cluster. Does nothing if it is a member already.
 
-        It has to run, and be new. This returns when it has the state and votes, but after twice the
-        longest election timeout at the latest. If a member has lost its directory, start it anew and
-        call this: the new member then takes the place of the old one.
+        It must be running, and new. This returns once it has the state and votes, or after twice
+        the longest election timeout. If a member has lost its directory, restart it and call this:
+        the new member replaces the old one.
 
-        Raises BusyError if nobody answers there, or another RaftError; after any, this may be called
-        again. ValueError: the cluster is full, has a witness already, or the node has a name that is taken, too old a version,
+        Raises BusyError if nobody answers there, or another RaftError; after any, this may be
+        called
+        again. ValueError: the cluster is full, has a witness already, or the node has a name that
+        is taken, too old a version,
         another secret or another cluster.
         """
         with self._running():
             self._members.change("add", address)
 
     def remove_member(self, name: str) -> None:
-        """Take a node out of the cluster. It serves nobody from then on: close it.
+        """Remove a node from the cluster. It serves no requests from then on: close it.
 
         Raises a RaftError. ValueError: there is no such member, or it is the last.
         """
@@ -408,7 +414,7 @@ class Replica:
             self._members.change("remove", name)
 
     def status(self) -> NodeStatus:
-        """How this node and its cluster are. Only the leader knows which members are silent.
+        """The status of this node and its cluster. Only the leader knows which members are silent.
 
         Raises NoLeaderError while this node belongs to no cluster.
         """
@@ -429,7 +435,7 @@ def _is_removed(node: RaftNode) -> bool:
 def _trust(
     secret: str | Sequence[str], tls: TlsFiles | None, is_tls_optional: bool, transport: Transport
 ) -> Trust:
-    """Raises CertificateError, TypeError or ValueError."""
+    """Validate the secrets and TLS files. Raises CertificateError, TypeError or ValueError."""
     secrets = [secret] if isinstance(secret, str) else secret
     if not isinstance(secrets, Sequence) or not all(isinstance(each, str) for each in secrets):
         raise TypeError("a secret is a str, or a list of them")
@@ -437,7 +443,7 @@ def _trust(
         raise ValueError('the list of secrets is empty: to have none, give ""')
     if tls is not None and tls.authority is None:
         raise ValueError("TLS needs the authority that has signed the nodes' certificates")
-    # All nodes without a secret share the empty one, so that they can ask each other questions.
+    # Nodes without a secret share the empty one, so that they can exchange admin requests.
     known = [each.encode() for each in secrets]
     return Trust(
         lambda: known,

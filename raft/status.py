@@ -1,4 +1,4 @@
-"""How a node and its cluster are, as values."""
+"""Status reports for a node and its members, and explanations of outages."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ class MemberStatus:
     # From this node to it: "up", or why not; "" for this node itself. Only a leader knows of a
     # silent member whose connection still looks open.
     link: str
-    snapshot: float | None  # the share of the state that it has while it is sent one, else None
-    program: Program | None  # None: it was not heard of yet
+    snapshot: float | None  # the fraction received of a snapshot in transfer, else None
+    program: Program | None  # None: not known yet
     clock_ahead_ms: int | None  # of what the members' clocks say; None: not known
     # Since it was last heard. A leader knows it of all, the others only of their leader: None.
     silent_s: float | None = None
@@ -34,13 +34,13 @@ class MemberStatus:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """All that a node knows of itself and its cluster at one moment.
+    """A point-in-time view of a node and its cluster.
 
     The defaults are those of a node that belongs to no cluster yet.
     """
 
     identity: Identity
-    # Whatever keeps this node from serving all, for a person; "" if all is well.
+    # Why this node can't fully serve, human-readable; "" if it is healthy.
     trouble: str = ""
     is_serving: bool = False  # by itself if it leads, through the leader if not
     role: Role = Role.FOLLOWER
@@ -63,7 +63,7 @@ class NodeStatus:
 
 
 def status_of(driver: Driver) -> NodeStatus:
-    """Any thread, without the node's lock."""
+    """Build the node's status. Call from any thread, without the node's lock."""
     with driver.lock:
         core = driver.core
         members = tuple(_member_status_locked(driver, m) for m in core.membership.members)
@@ -141,7 +141,7 @@ def _troubles_locked(driver: Driver) -> tuple[str, ...]:
 
 
 def outage(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: int) -> str:
-    """Why nothing is served now, for a person; "" if it is, by this node or by its leader.
+    """Why no requests are served now; "" if this node or its leader serves them.
 
     ``unreachable``: the members that this node has no link to, and the reason of each.
     """

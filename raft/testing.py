@@ -1,4 +1,4 @@
-"""A whole cluster within one test, on a network in memory that the test can cut.
+"""Runs a whole cluster inside a test, on an in-memory network that can be partitioned.
 
     with raft.testing.Cluster(Counter) as cluster:
         cluster.replicas[0].propose(b"1")
@@ -39,11 +39,11 @@ _PORT: Final = 1  # of all nodes: each has a host of its own
 
 
 class _Port:
-    """Listens in memory. It is a ``raft.transport.sockets.Listening``."""
+    """An in-memory listening socket; implements ``raft.transport.sockets.ListeningSocket``."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._address = address
-        # The end of a connection, and who has dialled it. None: this listens no more.
+        # Each accepted socket with the host that dialled. None: the listener is closed.
         self.callers: SimpleQueue[tuple[socket.socket, tuple[str]] | None] = SimpleQueue()
         self.is_open = True
 
@@ -72,14 +72,14 @@ class Network:
         self._lock = threading.Lock()  # guards all that follows
         self._ports: dict[tuple[str, int], _Port] = {}
         self._cuts: set[frozenset[str]] = set()  # pairs of hosts that can't reach each other
-        self._connections: dict[frozenset[str], WeakSet[socket.socket]] = {}  # by the same
+        self._connections: dict[frozenset[str], WeakSet[socket.socket]] = {}  # by pair of hosts
 
     def host(self, name: str) -> _Host:
         """The transport for a node whose address begins with this name."""
         return _Host(self, name)
 
     def cut(self, one: str, other: str) -> None:
-        """From now on these two hosts hear nothing of each other, not even that one has ended."""
+        """Partition two hosts: neither receives anything from the other, not even a close."""
         pair = frozenset((one, other))
         with self._lock:
             self._cuts.add(pair)
@@ -115,7 +115,7 @@ class Network:
 
 
 class _Host:
-    """A host in such a network. It is a ``raft.transport.sockets.Transport``."""
+    """One host's ``raft.transport.sockets.Transport`` on a ``Network``."""
 
     def __init__(self, network: Network, name: str) -> None:
         self._network = network
@@ -129,7 +129,7 @@ class _Host:
 
 
 class Cluster(Generic[S]):
-    """Nodes that are known by their numbers, from 0 on. Close it, or use it in a ``with``."""
+    """A test cluster whose nodes are numbered from 0. Close it, or use it in a ``with``."""
 
     def __init__(
         self, make_state: Callable[[], S], size: int = 3, *, config: NodeConfig = QUICK
@@ -138,8 +138,8 @@ class Cluster(Generic[S]):
         self._make_state = make_state
         self._config = config
         self.network = Network()
-        self.replicas: dict[int, Replica] = {}  # those that run
-        self.states: dict[int, S] = {}  # of the same; look at one within ``Replica.read``
+        self.replicas: dict[int, Replica] = {}  # the running nodes
+        self.states: dict[int, S] = {}  # of the running nodes; read one inside ``Replica.read``
         self._numbers: set[int] = set()  # of all that have run
         with ExitStack() as undo:
             self._directory = Path(undo.enter_context(TemporaryDirectory(prefix="raft-")))
@@ -169,12 +169,12 @@ class Cluster(Generic[S]):
         return replica
 
     def stop(self, number: int) -> None:
-        """Stop a node as its operator would: it hands over, and saves its state."""
+        """Stop a node gracefully: it transfers leadership, and saves its state."""
         del self.states[number]
         self.replicas.pop(number).close()
 
     def crash(self, number: int) -> None:
-        """End a node as ``kill -9`` would: it tells nobody, and saves nothing."""
+        """Stop a node as ``kill -9`` would: it notifies nobody, and saves nothing."""
         self.replicas[number].abort()
         self.stop(number)
 
@@ -205,7 +205,7 @@ class Cluster(Generic[S]):
         return found[-1]
 
     def close(self) -> None:
-        """End all nodes, and remove their directories."""
+        """Stop all nodes, and remove their directories."""
         self._undo.close()
 
     def _close_all(self) -> None:

@@ -1,1 +1,1 @@
-"""What do Django projects use?"""
+"""Django integration: a backend for ``django.tasks``, and its worker command."""

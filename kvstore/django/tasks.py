@@ -1,18 +1,18 @@
-"""Django's tasks framework, ``django.tasks``, with this store, or a Redis, behind it.
+"""A backend for Django's tasks framework, ``django.tasks``, on this store or on Redis.
 
-A queue is two sorted sets. ``ready`` has the tasks that may begin, by priority and age. ``later`` has
-the others, by the moment when they become ready. That is ``run_after``, or, if a worker has begun the
-task, the end of the worker's *lease*. A worker that lives renews its lease, and the task of one that
-died becomes ready by itself. So a task is in one of the two sets until its outcome is stored.
+A queue is two sorted sets. ``ready`` has the runnable tasks, by priority and age. ``later`` has the
+others, by the time when they become ready. That is ``run_after``, or, for a running task, the end
+of the worker's *lease*. A live worker renews its lease, and a dead worker's task becomes ready by
+itself. So a task is in one of the two sets until its outcome is stored.
 
-A stream with a consumer group would do for a plain queue, but it knows neither priorities nor moments.
+A stream with a consumer group would do for a simple queue, but has neither priorities nor delays.
 
-A task is done at least once. It is begun again if its worker dies, or can't renew the lease for as long
-as it lasts, before the outcome is stored. If both workers come to an end, the first outcome counts.
+A task runs at least once. It runs again if its worker dies, or can't renew the lease in time,
+before the outcome is stored. If both workers finish, the first outcome counts.
 
-Rule: every request may be done twice, because a client that got no reply can't know whether the first
-attempt was done, or still will be. So each can be repeated at another node. If the reply to ``_TAKE``
-is lost, the task begins when the lease has ended.
+Rule: every request must be safe to repeat, because a client that got no reply can't know whether
+the first attempt was executed, or still will be. So each can be retried at another node. If the
+reply to ``_CLAIM`` is lost, the task starts when the lease has expired.
 """
 
 from __future__ import annotations
@@ -85,10 +85,11 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# A node that hangs is left after this time.
+# A node that hangs is abandoned after this time.
 _SILENCE_S: Final = 5.0
 _PAUSE_S: Final = 0.1
-# New tasks wake an idle worker by a list of one element. It looks this often for tasks whose moment has come.
+# New tasks wake an idle worker through a list of one element. It polls this often for delayed
+# tasks.
 _IDLE_S: Final = 1
 
 # The task may be there already, if this is a repetition. By now it may even be done.
@@ -160,7 +161,7 @@ def _may_pass(error: redis.RedisError) -> bool:
 
 
 class Taken(NamedTuple):
-    """A task that a worker has begun."""
+    """A task that a worker has leased."""
 
     task_id: str
     ready: str  # the sets of its queue
@@ -179,7 +180,7 @@ class TaskBackend(BaseTaskBackend):
     supports_get_result = True
     supports_priority = True
 
-    # A task is begun again this long after its worker has died.
+    # A task runs again this long after its worker has died.
     lease_s = 30.0
     # A day, for the outcome of a task.
     outcome_s = 86400
@@ -187,7 +188,7 @@ class TaskBackend(BaseTaskBackend):
     patience_s = 15.0
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """What is wrong with OPTIONS. Asks no node, because Django checks before each command."""
+        """Validate OPTIONS. Contacts no node, because Django checks before each command."""
         with suppress(KeyError, TypeError, ValueError, AttributeError):
             if _nodes(*self.options["nodes"]):
                 return []
@@ -195,7 +196,7 @@ class TaskBackend(BaseTaskBackend):
         text = f"The task backend {self.alias!r} needs a list with the URL of each node."
         return [Error(text, hint=hint, id="kvstore.E001")]
 
-    # ---- For those who have tasks ----------------------------------------------------------------
+    # ---- For producers ---------- ----------------------------------------------------------------
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Store a task. Raises ImportError or ValueError if no worker could find it by its name."""
@@ -225,7 +226,7 @@ class TaskBackend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
-        """How the task is. Raises TaskResultDoesNotExist a day after its end."""
+        """The task's current result. Raises TaskResultDoesNotExist a day after it has finished."""
         fields: Any = self._ask(lambda node: node.hgetall(self._key("task", result_id)))
         if "call" not in fields:
             raise TaskResultDoesNotExist(result_id)
@@ -254,7 +255,7 @@ class TaskBackend(BaseTaskBackend):
             try:
                 outcome = _success(_run(result))
             except KeyboardInterrupt:
-                raise  # somebody ends the worker: the task has not failed
+                raise  # the worker is being stopped: the task has not failed
             except BaseException as error:  # noqa: BLE001  # SystemExit too, as in Django's backends
                 self._finish(taken, _failure(error))  # here, so that its traceback is logged
             else:
@@ -318,7 +319,7 @@ class TaskBackend(BaseTaskBackend):
         return f"django-tasks:{self.alias}:{kind}:{name}"
 
     def _ask(self, request: Callable[[redis.Redis], T]) -> T:
-        """The reply of the first node that gives one. The request may be done twice."""
+        """Run ``request`` on one node after another until one replies. It may execute twice."""
         nodes = _nodes(*self.options["nodes"])
         started_s = time.monotonic()
         failures = 0

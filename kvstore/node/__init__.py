@@ -1,1 +1,1 @@
-"""How does a process live among nodes?"""
+"""A node's life cycle: joining a cluster, its secret, health checks, backups and logging."""

@@ -1,14 +1,15 @@
 """Scheduled backups: ``--backup-every``.
 
 All nodes have the same settings, and one of them makes the backup: a secondary, so that the primary
-is left to its clients. Each file is checked from its first byte to its last before it gets its name.
+is left to its clients. Each file is checked from its first byte to its last before it gets its
+name.
 The name has the cluster's id, so that several clusters can share a folder.
 
-Rule: a clock that was once wrong stops no backups, and removes none that is newer. So a date that is yet to
-come counts for nothing, and which backup is the oldest is read in the backups: the log only grows.
+Rule: a clock that was once wrong stops no backups, and removes none that is newer. So dates in the
+future are ignored, and backups are ordered by their log index, which only grows.
 
-Between them every node keeps its log for a restore to any moment (``kvstore/node/log_retention.py``). So no
-part is missing when another node makes the backups.
+Between backups every node archives its log for point-in-time recovery
+(``kvstore/node/log_retention.py``). So nothing is missing when another node takes over the backups.
 
 Thread ``backups``.
 """
@@ -42,8 +43,8 @@ SUFFIX: Final = ".backup"
 def is_chosen(status: NodeStatus) -> bool:
     """Whether this node makes the backups now: of the members that it reaches, the first follower.
 
-    No learner does: those that serve the programs of their machines may have no ``--backup-every``. Nor
-    does the witness, which has no data.
+    Never a permanent learner: those that serve local applications may have no ``--backup-every``.
+    Nor the witness, which has no data.
     """
     if not status.is_serving:
         return False
@@ -63,10 +64,10 @@ class BackupSchedule:
         self._stopping = threading.Event()
         self._failed_s = -RETRY_S
         self._made_s = float("-inf")  # when this node made the last one (monotonic)
-        self._bases: dict[Path, Base] = {}  # the backups that were looked at
+        self._bases: dict[Path, Base] = {}  # cached backup headers
 
     def start(self) -> None:
-        """Begin to look, if there is a schedule."""
+        """Start the thread, if there is a schedule."""
         if self._settings.backup_every_s:
             threading.Thread(target=self._run, name="backups", daemon=True).start()
 
@@ -79,7 +80,9 @@ class BackupSchedule:
         while not self._stopping.wait(LOOK_S):
             if time.monotonic() - self._failed_s >= RETRY_S:
                 self.look()
-                with suppress(OSError):  # if the backups can't be reached, ``look`` has said so
+                with suppress(
+                    OSError
+                ):  # if the backups can't be reached, ``back_up_if_due`` has reported it
                     self.look_at_log()
 
     def look(self) -> None:
@@ -97,7 +100,7 @@ class BackupSchedule:
             self._service.troubles.note("backups", "")  # another node may have made it
 
     def look_at_log(self) -> None:
-        """Keep the log that restores need, and tell STATUS how far back they go. Raises OSError."""
+        """Drop the archived log that no restore needs, and update STATUS. Raises OSError."""
         if self._settings.backup_log_s == 0:
             return
         bases: dict[Path, Base] = {}

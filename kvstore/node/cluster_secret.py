@@ -1,13 +1,13 @@
-"""The secret by which nodes know each other. All nodes of a cluster have the same.
+"""The cluster secret, which all nodes share and use to authenticate each other.
 
-Without ``--cluster-secret-file`` all nodes of one user on one host find the same file, which the first
-of them makes. A node notes with its data where that file is and what it holds. So it knows its cluster
-again when it is started by sudo or cron, for which another directory is home. A new node looks at the
-notes of those whose data is beside its own.
+Without ``--cluster-secret-file`` all nodes of one user on one host use the same file, which the
+first of them creates. A node records that file's path and content in its data directory. So it
+still finds its secret when started by sudo or cron, with another home directory. A new node
+consults the records of the nodes whose data directories are next to its own.
 
-Each line is a secret. The first one is proved to other nodes, and all are believed. So a secret is
-renewed in three steps, each on all nodes before the next: add the new one as the second line, then
-put it first, then remove the old one. The file is read again when it changes.
+Each line is a secret. A node authenticates with the first, and accepts all. So a secret is rotated
+in three steps, each on all nodes before the next: add the new one as the second line, then put it
+first, then remove the old one. The file is reloaded when it changes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SECRET_CHARS_MIN: Final = 16  # of a secret that somebody has made up
 
 # In the data directory of a node that has found its secret by itself.
 PLACE: Final = "cluster-secret-path"  # where the file is
-COPY: Final = "cluster-secret"  # for the day when that file is gone
+COPY: Final = "cluster-secret"  # in case that file is lost
 
 
 class SecretFileError(Exception):
@@ -39,7 +39,7 @@ class SecretFileError(Exception):
 
 
 def default_paths() -> list[Path]:
-    """Where all nodes of this user on this host look for their secret, the best place first.
+    """Where all nodes of this user on this host look for their secret, in order of preference.
 
     Services and containers often have no home directory, or one that can't be written to.
     """
@@ -50,7 +50,7 @@ def default_paths() -> list[Path]:
 
 
 class SecretFile:
-    """The secrets in a file."""
+    """The cluster secret file, reloaded when it changes."""
 
     def __init__(self, given: Path | None, data_dir: Path) -> None:
         """``given`` has to exist. Raises SecretFileError."""
@@ -85,13 +85,13 @@ class SecretFile:
         return self._known
 
     def note(self) -> None:
-        """Note with the data that this secret belongs to it. Only the cluster can tell whether it does."""
+        """Record the secret and its path with the data. Call once the cluster has accepted it."""
         self.known()
         content, path = self._content, self.path.absolute()
         if content is None or content == self._noted or self._is_given:
             return
         self._noted = content
-        # If the copy is all that is left, it is the place from now on: what others put into the old one
+        # If only the copy is left, it becomes the recorded path: what others put at the old one
         # belongs to another cluster.
         notes = {COPY: content, PLACE: os.fsencode(path)}
         try:
@@ -101,7 +101,7 @@ class SecretFile:
                     with _draft(note, text) as draft:
                         draft.replace(note)
         except OSError as error:
-            log.warning("can't note where the cluster secret is: %s", error)
+            log.warning("can't record where the cluster secret is: %s", error)
 
 
 def _secrets_in(content: bytes) -> tuple[bytes, ...]:
@@ -116,10 +116,11 @@ def _secrets_in(content: bytes) -> tuple[bytes, ...]:
 
 
 class ProofRule:
-    """Whether other nodes have to prove that they know the secret.
+    """Whether peers must authenticate with the cluster secret.
 
-    Only while a cluster from before 0.4.0 is upgraded they need not. The log says when that is over.
-    After a crash the log is applied only once there is a leader, so a file says it as well.
+    They need not only while a cluster from before 0.4.0 is upgraded. The log says when that is
+    over. After a crash the log is applied only once there is a leader, so a marker file records it
+    too.
     """
 
     def __init__(self, data_dir: Path) -> None:
@@ -127,12 +128,12 @@ class ProofRule:
         self._are_needed = False
 
     def demand(self) -> None:
-        """From now on, and after each restart. Raises OSError."""
+        """Require authentication from now on, also after restarts. Raises OSError."""
         if not self.are_needed():
             self._mark.touch()
 
     def are_needed(self) -> bool:
-        """Any thread."""
+        """Whether peers must authenticate. Any thread may call this."""
         self._are_needed = self._are_needed or self._mark.exists()
         return self._are_needed
 
@@ -148,7 +149,7 @@ def _noted(data_dir: Path) -> Path | None:
 
 
 def _noted_beside(data_dir: Path) -> Path | None:
-    """That of another node, whose data is beside this. For new nodes alone: what is there may hang."""
+    """The secret file of a node in a sibling directory. Only for new nodes: those may hang."""
     parent = data_dir.parent
     if not parent.is_dir() or parent.stat().st_mode & 0o002:
         return None  # anybody could have put it there
@@ -157,7 +158,7 @@ def _noted_beside(data_dir: Path) -> Path | None:
 
 
 def _made(data_dir: Path) -> Path:
-    """The default file. Whoever comes first makes it. Raises SecretFileError."""
+    """Find or create the default secret file. Raises SecretFileError."""
     for path in default_paths():
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -190,7 +191,7 @@ def _check_owner(path: Path) -> None:
 
 
 def _make(path: Path) -> None:
-    """Make the file, whole or not at all, unless it is there. Raises OSError."""
+    """Create the file atomically, unless it exists. Raises OSError."""
     if path.exists():
         return
     secret = f"{secrets.token_hex(SECRET_BYTES)}\n".encode()

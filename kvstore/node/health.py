@@ -1,19 +1,18 @@
-"""The thread ``node-watch``: it looks for what nobody reports.
+"""Periodic health checks, on the thread ``node-watch``.
 
-1. Files of its state were deleted. The process ends, because what it saves from then on is lost.
-2. The data nears --max-memory, or the certificate its end. It is logged.
-   The password file has changed. Its passwords are in force.
-3. The node has moved to another address, or all nodes have. They are told the new addresses.
-4. --join leads to another cluster. Then this one takes no writes as long as it is empty.
-5. The node was removed from the cluster while it was down. The process ends.
-6. The log says that from now on nodes have to prove who they are. The secret by which they do is noted
-   with the data.
-7. --databases asks for more databases than there are. All members are told.
-8. The log that is kept for restores takes too much room. Its oldest part is removed.
-9. CONFIG SET save has asked for a ``dump.rdb`` by now. A thread writes it.
-10. The witness can't give the other node what it lacks. It is logged, with the node to start.
+1. State files were deleted: the process exits, because what it saves from then on is lost.
+2. The data nears --max-memory, or the certificate its expiry: this is logged. The password file has
+changed: it is reloaded.
+3. This node, or every node, has a new address: the cluster is informed.
+4. --join leads to another cluster: this one takes no writes as long as it is empty.
+5. The node was removed from the cluster while it was down: the process exits.
+6. The log says that peers must authenticate from now on: the secret is recorded with the data.
+7. --databases asks for more databases than there are: the increase is proposed.
+8. The archived log takes too much disk space: its oldest part is removed.
+9. A ``dump.rdb`` is due under CONFIG SET save: a thread writes it.
+10. The witness can't bring the other node up to date: this is logged, with the node to start.
 
-What it wants to know of other nodes it asks them (``kvstore/node/joining.py``).
+It queries other nodes through ``kvstore/node/joining.py``.
 """
 
 from __future__ import annotations
@@ -49,12 +48,12 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.5
 OTHER_CLUSTERS_INTERVAL_S: Final = 5.0
 CERTIFICATE_INTERVAL_S: Final = 10.0
-STRANDED_LOOKS: Final = 3  # it seems so for a moment whenever two logs are compared
-FIRST_WORD_S: Final = 5.0  # by then a node that was let in has heard from the primary
+STRANDED_LOOKS: Final = 3  # it briefly seems so whenever two logs are compared
+FIRST_WORD_S: Final = 5.0  # by then a newly added node has heard from the primary
 
 
 class HealthChecks:
-    """Looks after one node until ``stop``."""
+    """Runs a node's periodic health checks until ``stop``."""
 
     def __init__(
         self,
@@ -65,7 +64,7 @@ class HealthChecks:
         secret: SecretFile,
         end: Callable[[int], None],
     ) -> None:
-        """``end`` has the process end, with this exit status."""
+        """``request_exit`` makes the process exit with the given status."""
         self._service = service
         self._settings = service.settings
         self._node = service.node
@@ -86,13 +85,13 @@ class HealthChecks:
         self._unremoved_s = self._heard_s  # no leader said that the node was removed
 
     def stop(self) -> None:
-        """Look no more. Any thread."""
+        """Stop the checks. Any thread."""
         self._stopping.set()
 
     # ---- Thread node-watch ----
 
     def run(self) -> None:
-        """Look again and again. Raises FilesGoneError."""
+        """Run all checks periodically. Raises FilesGoneError."""
         while not self._stopping.wait(INTERVAL_S):
             if path := self._files.missing_file():
                 raise FilesGoneError(path)
@@ -105,7 +104,8 @@ class HealthChecks:
             self._service.saves.look()
             if self._service.store.system_text(PROOFS_NEEDED):
                 self._proofs.demand()
-            # Whoever hears a leader has the right secret. What is in memory ends with the process.
+            # A node that hears a leader has the right secret. In-memory data does not outlive the
+            # process.
             if self._node.has_leader and self._proofs.are_needed() and not self._settings.in_memory:
                 self._secret.note()
             me = self._node.membership.get(self._node.identity.member_id)
@@ -129,7 +129,7 @@ class HealthChecks:
             log.error("nothing is served: %s", admin_commands.raft_trouble(status))
 
     def _watch_databases(self) -> None:
-        """Have as many as --databases says, as soon as all members know how."""
+        """Raise the number of databases to --databases, once the cluster level allows it."""
         if not self._node.has_leader or self._service.is_starting or self._settings.witness:
             return
         wanted, count = self._settings.databases, self._service.store.databases.count
@@ -142,14 +142,14 @@ class HealthChecks:
                 f"then there are {count} databases"
             )
         elif wanted > count:
-            with suppress(KVError, RaftError):  # the next look tries again
+            with suppress(KVError, RaftError):  # the next check tries again
                 self._service.proposals.add_databases(wanted)
         if told and told != self._databases_told:
             log.info("%s", told)
         self._databases_told = told
 
     def _watch_passwords(self) -> None:
-        """Take new passwords. If the file can't be read, those from before go on."""
+        """Reload the password file. If it can't be read, the old passwords stay in force."""
         trouble = ""
         try:
             if self._service.access.read_file():
@@ -170,7 +170,7 @@ class HealthChecks:
     # ---- Addresses ----
 
     def _watch_address(self, me: Member | None) -> None:
-        """Tell the cluster where this node is, until it knows. ``me`` is what the cluster knows."""
+        """Report this node's address until the cluster has it. ``me`` is the cluster's record."""
         here = as_newcomer(self._node.identity, self._settings)
         trouble = ""
         if me is not None:
@@ -178,7 +178,8 @@ class HealthChecks:
             if here != me:
                 trouble = self._tell_address(here)
         elif not (self._node.has_leader or self._node.membership.members):
-            # It was let in, but has not heard from any member since. At first that is no trouble.
+            # It was added, but has not heard from any member since. At first that is no cause for
+            # alarm.
             trouble = self._tell_address(here)
             if not trouble and time.monotonic() - self._heard_s > FIRST_WORD_S:
                 trouble = (
@@ -187,7 +188,7 @@ class HealthChecks:
         self._service.troubles.note("address", trouble)
 
     def _tell_address(self, here: Member) -> str:
-        """Why the cluster does not take the new address, for a person; "" if it does."""
+        """Report the new address to the cluster. Returns why that failed; "" on success."""
         if self._node.is_leader:  # the others would only send it back to its old address
             with suppress(KVError, RaftError):
                 admin_commands.move(self._node, here)
@@ -212,7 +213,7 @@ class HealthChecks:
             elif answer:
                 trouble = f"{unknown}: {answer.get('message')}"
             if answer.get("code") == "BAD_REQUEST":
-                log.error("this node ends: %s", answer.get("message"))
+                log.error("this node exits: %s", answer.get("message"))
                 self._end(EXIT_CONFIG)
                 break
         return trouble
@@ -236,7 +237,7 @@ class HealthChecks:
     # ---- Other clusters ----
 
     def _watch_clusters(self) -> None:
-        """Find a second cluster that was founded by mistake: both must not take writes."""
+        """Detect a second cluster that was bootstrapped by mistake: they must not both take writes."""
         if time.monotonic() - self._asked_for_clusters_s < OTHER_CLUSTERS_INTERVAL_S:
             return
         self._asked_for_clusters_s = time.monotonic()
@@ -272,7 +273,7 @@ class HealthChecks:
     # ---- Removal ----
 
     def _watch_membership(self, me: Member | None) -> None:
-        """End the process if the node was removed."""
+        """Exit if the node was removed from the cluster."""
         # A removed node that starts from a later state hears a leader now and then, but is no
         # member.
         if self._node.has_leader and me is not None:
@@ -296,7 +297,7 @@ class HealthChecks:
             self._end(EXIT_REMOVED)
 
     def _is_said_to_be_removed(self) -> bool:
-        """Whether a primary says so. A node that was down when it was removed is not told by Raft."""
+        """Whether a primary says that this node was removed. Raft can't tell a node that was down."""
         identity = self._node.identity
         for member in self._node.membership.members:
             answer = self._caller.ask(Address(member.host, member.port), "CLUSTER")

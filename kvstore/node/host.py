@@ -1,4 +1,4 @@
-"""Facts about this host: ports, standard streams, limits.
+"""Inspects the host: port owners, file ownership, standard streams and resource limits.
 
 Used by the server and by the manager, on any thread.
 """
@@ -30,15 +30,15 @@ log = logging.getLogger(__name__)
 # The manager's record of a cluster, beside the directories of its nodes.
 RECORD_NAME: Final = "cluster.json"
 ORDINARY_USERS_FROM: Final = 1000  # users with lower ids are the system's
-# How much of a whole small disk one node may plan for. Several nodes may share the disk, and each
-# keeps what it was sent last in its log, in its state, and for a moment in a file beside that.
+# The share of a small disk that one node may plan for. Several nodes may share the disk, and each
+# keeps its latest data in its log, in its state, and briefly in a temporary file.
 LOG_SHARE_MAX: Final = 1 / 64
 WITNESS_LOG_SHARE_MAX: Final = 1 / 4  # it keeps nothing else
 REQUEST_SHARE_MAX: Final = 1 / 16
 
 
 def port_user(port: int) -> str:
-    """The process that listens on ``port``, and its directory, as far as this user may see."""
+    """Describe the process that listens on ``port``, as far as this user may see."""
     if found := _process_at(port):
         return described(*found)
     hidden = "a process that this user may not see" if find_spec("psutil") else "another process"
@@ -78,7 +78,7 @@ def _record_beside(data_dir: Path) -> Mapping[str, object]:
 
 
 def root_warning(directory: Path) -> str:
-    """What root would do to another user's directory, also to a new one; empty if it does no harm."""
+    """A warning if root would create files in another user's directory; otherwise empty."""
     if os.geteuid() != 0:
         return ""
     there = next(path for path in (directory, *directory.absolute().parents) if path.is_dir())
@@ -93,7 +93,7 @@ def root_warning(directory: Path) -> str:
 
 
 def others_files(directory: Path) -> str:
-    """How this user gets back a directory with files of another one; empty if there are none."""
+    """Advice on regaining a directory that has another user's files; empty if it has none."""
     for path in (directory, *directory.glob("*")):
         is_others = os.path.exists(path) and path.stat().st_uid != os.geteuid()
         if is_others and not os.access(path, os.R_OK | os.W_OK):
@@ -105,7 +105,7 @@ def others_files(directory: Path) -> str:
 
 
 def _owner_of_new_files(directory: Path) -> int | None:
-    """In shared folders of virtual machines it is one user, whoever writes. None: nothing can be written."""
+    """The uid that new files get (fixed in a VM's shared folder); None if not writable."""
     with suppress(OSError), TemporaryFile(dir=directory) as file:
         return os.fstat(file.fileno()).st_uid
     return None
@@ -133,7 +133,7 @@ def _process_at(port: int) -> tuple[int, Sequence[str], str] | None:
 
 
 def described(pid: int, command: Sequence[str], directory: str) -> str:
-    """A process, in words that help a person to find it."""
+    """Describe a process so that an operator can find it."""
     text = " ".join(" ".join(command).split())
     return f"pid {pid} ({text[:160]}), started in {directory}"
 
@@ -199,7 +199,7 @@ def _fit_backups(settings: Settings) -> Settings:
 
 
 def _fit_open_files(settings: Settings) -> Settings:
-    """Lower --max-clients to what the limit of open files has room for."""
+    """Lower --max-clients to what the limit of open files allows."""
     fitting = clients_allowed(settings.max_clients)
     if fitting == settings.max_clients:
         return settings

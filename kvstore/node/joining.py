@@ -1,16 +1,16 @@
-"""How a new node joins, founds or restores a cluster.
+"""How a new node joins, bootstraps or restores a cluster.
 
-Rule 1: two nodes never both found a cluster. A node founds only if all others that it knows of have
-just answered that they belong to no cluster and have heard this node, and if its name is the first
-among those that may found. So if two nodes might found, each knows the other, and one of them
-waits.
+Rule 1: two nodes never both bootstrap a cluster. A node bootstraps only if all others that it knows
+of have just answered that they belong to no cluster and have heard from this node, and if its name
+sorts first among those that may bootstrap. So if two nodes might bootstrap, each knows the other,
+and one of them waits.
 Rule 2: if an answer is missing, the node waits, and says for whom. The others may only be down, and
-a disk that is not mounted looks like a first start.
-Rule 3: a node that waits can be asked how it is. It answers in both languages on its port for
-clients (``Lobby``), and says who it is on its peer port (``raft/transport/listener.py``).
-Rule 4: a node neither founds a cluster nor lets another one do so while a stopped node's data lies
-beside or inside its own directory (``kvstore/node/unused_data.py``). It stops once nothing else is in
-the way.
+an unmounted disk looks like a first start.
+Rule 3: a waiting node reports its status. It answers in both protocols on its client port
+(``BootstrapListener``), and identifies itself on its peer port (``raft/transport/listener.py``).
+Rule 4: a node neither bootstraps a cluster nor lets another one do so while a stopped node's data
+lies beside or inside its own directory (``kvstore/node/unused_data.py``). It exits once nothing
+else is in the way.
 
 Thread ``main`` joins; meanwhile ``answer-waiting`` answers. Used by ``kv_store_server.py``.
 """
@@ -58,7 +58,7 @@ log = logging.getLogger(__name__)
 
 JOIN_TIMEOUT_S: Final = 5.0
 ANSWER_BYTES_MAX: Final = 64 * 1024
-# Limits for the connections to a node that waits. One more than these takes the oldest's place.
+# Limits for connections to a waiting node. A further connection evicts the oldest.
 CALLERS_MAX: Final = 64
 REQUEST_BYTES_MAX: Final = 4096
 RECEIVE_BYTES: Final = 4096
@@ -67,17 +67,17 @@ LIVES_APART_US: Final = 10**12  # eleven days
 
 
 class JoinError(Exception):
-    """This node can't enter a cluster as it was started, now or later. The text says what to do."""
+    """This node can never join a cluster with these settings. The message says what to do."""
 
 
-# ---- Questions -----------------------------------------------------------------------------------
+# ---- Admin requests ------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Caller:
-    """This node as it asks others about the cluster: on their ports for peers, by its secret.
+    """Sends admin requests to other nodes' peer ports, authenticated by the cluster secret.
 
-    Programs before 0.4.0 answer such questions only on their ports for clients.
+    Versions before 0.4.0 answer such requests only on their client ports.
     """
 
     me: Identity
@@ -85,12 +85,12 @@ class Caller:
     trust: Trust
 
     def ask(self, address: Address, line: str) -> dict[str, object] | None:
-        """What the node at this client address answers to a line; None if no node is there."""
+        """Send a plain-text command to the node with this client address. None if no node is there."""
         found = _ask_as_client(address, "STATUS")
         if found is None:
             return None
         refusal: dict[str, object] | None = None
-        # It tells the port even if it serves only clients with a password.
+        # It reports the port even if it serves only clients with a password.
         if isinstance(port := found.get("peer_port"), int):
             try:
                 to = Address(address.host, port)
@@ -121,8 +121,8 @@ class Caller:
             else:
                 return answer if isinstance(answer, dict) else None
         if self.trust.is_required():
-            return refusal  # whatever a stranger says, it counts for nothing
-        # While a cluster from before is upgraded, its nodes may have different secrets, or none.
+            return refusal  # an unauthenticated reply counts for nothing
+        # While an older cluster is upgraded, its nodes may have different secrets, or none.
         answer = found if line == "STATUS" else _ask_as_client(address, line)
         if answer is None or answer.get("code") == AccessError.code:
             return refusal
@@ -139,7 +139,7 @@ class Caller:
             return None
         if me.witness and "MEMBER LIST" in str(
             answer.get("message")
-        ):  # the usage of older programs
+        ):  # the usage text of older versions
             return {"code": BusyError.code, "message": admin_commands.NO_WITNESS_YET}
         primary = answer.get("primary")
         if answer.get("code") == "NOT_PRIMARY" and isinstance(primary, dict) and redirects:
@@ -171,7 +171,7 @@ def _refuses(address: Address) -> bool:
     return False
 
 
-# ---- Who founds ----------------------------------------------------------------------------------
+# ---- Who bootstraps -----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +203,7 @@ class LoneNode:
 def objection_to_founding(
     me: LoneNode, answers: Mapping[Address, LoneNode | None], founders_min: int
 ) -> str:
-    """Why this node founds no cluster now, for a person; "" if it should found one.
+    """Why this node must not bootstrap a cluster now; "" if it should.
 
     ``answers`` has all nodes whose answer is needed, with None for those that gave none.
     """
@@ -246,7 +246,7 @@ class Lobby:
         self.waits_for = "this node is looking for a cluster"
         self._logged = ""
         self._lock = threading.Lock()  # guards the following
-        # Where others wait: they have asked this node to join, or another one has named them.
+        # Addresses of other waiting nodes: they asked this node to join, or another one named them.
         self._known: set[Address] = set()
         self._heard: tuple[str, ...] = ()
 
@@ -262,37 +262,37 @@ class Lobby:
         self._thread.start()
 
     def close(self) -> None:
-        """Leave the socket to the thread that accepts clients. Callers wait for it meanwhile."""
+        """Stop answering. New connections wait for the thread that accepts clients."""
         self._closing = True
         if self._thread is not None:
             self._thread.join()
 
     def wait_for(self, what: str) -> None:
-        """Tell what this node waits for: STATUS at once, the log if it is the same the next time."""
+        """Publish what this node waits for: in STATUS at once, in the log if it is repeated."""
         if what == self.waits_for != self._logged:
             self._logged = what
             log.info("%s", what)
         self.waits_for = what
 
     def known(self) -> set[Address]:
-        """Where others wait, besides the nodes that --join names."""
+        """The addresses of other waiting nodes, besides those that --join names."""
         with self._lock:
             return self._known - {self._address}
 
     def forget(self, address: Address) -> None:
-        """Nobody listens there, so no cluster is founded there."""
+        """Forget an address where nobody listens, and so no cluster is bootstrapped."""
         with self._lock:
             self._known.discard(address)
 
     def weigh(self, answers: Mapping[Address, LoneNode | None]) -> str:
-        """Why this node founds no cluster, now that it has asked all; "" if it should found one.
+        """Given everyone's answers, why this node must not bootstrap; "" if it should.
 
         Raises JoinError: see rule 4.
         """
         nodes = [node for node in answers.values() if node is not None]
         unused = unused_data.unused_data_beside(self.settings)
         with self._lock:
-            # No node founds before all others have heard it.
+            # No node bootstraps before all others have heard from it.
             self._heard = () if unused else tuple(node.boot_id for node in nodes)
             for node in nodes:
                 self._known.update(node.known)
@@ -344,7 +344,7 @@ class Lobby:
             each.setblocking(True)
 
     def _serve(self, sock: socket.socket, parser: RequestParser) -> bool:
-        """Answer what has arrived. False: that was all, or the caller does not read the answers."""
+        """Answer the received requests. False at EOF, on an error, or if the client does not read."""
         try:
             data = sock.recv(RECEIVE_BYTES)
             parser.feed(data)
@@ -354,7 +354,7 @@ class Lobby:
             return False
 
     def answer_question(self, question: bytes) -> bytes:
-        """The answer to another node, which has proved that it knows the secret."""
+        """Serve an admin request from an authenticated node."""
         return self._answer(question.split(), "lines", is_node=True)
 
     def _answer(self, item: Item, language: str | None, *, is_node: bool = False) -> bytes:
@@ -382,7 +382,7 @@ class Lobby:
         return encode_line({"status": "ERROR", "code": error.code, "message": str(error), **more})
 
     def _meet(self, item: Sequence[bytes]) -> Mapping[str, object]:
-        """Note that the caller waits too, and describe this node."""
+        """Record that the sender is waiting too, and describe this node."""
         try:
             address = Address(parse_host(item[4].decode()), parse_port(item[5].decode()))
         except ValueError:
@@ -407,10 +407,11 @@ def _hang_up(
 
 
 def open_identity(disk: ReplicationLog, node_id: str, *, may_be_renamed: bool = False) -> Identity:
-    """The member that this data directory is. An empty directory becomes a new member.
+    """Load the data directory's identity. An empty directory becomes a new member.
 
     A name can be given again to a node that has lost its disk. So votes and log entries belong to a
-    member id, which is drawn once for each directory. Raises JoinError if the directory has another name,
+    member id, which is drawn once for each directory. Raises JoinError if the directory has another
+    name,
     unless that ``may_be_renamed``.
     """
     if disk.identity is None:
@@ -438,7 +439,7 @@ def other_role(settings: Settings) -> JoinError:
 
 
 def check_not_restored(data_dir: Path) -> None:
-    """Raises JoinError if another cluster may be about to take the place of what is here."""
+    """Raises JoinError if a restore is replacing the cluster of this directory."""
     if is_being_restored(data_dir):
         home = data_dir.absolute().parent
         raise JoinError(
@@ -455,9 +456,9 @@ def check_address_unchanged(settings: Settings) -> None:
 
 
 def check_none_serves(settings: Settings) -> None:
-    """Raises JoinError if a restore would found a cluster beside one that is there.
+    """Raises JoinError if a restore would bootstrap a cluster next to a running one.
 
-    Half of the programs would then write to the one, and half to the other. A node that is silent is no
+    Half of the applications would then write to one, and half to the other. A silent node is no
     obstacle, as all are stopped for a restore.
     """
     here = Address(settings.advertise_host, settings.advertise_port)
@@ -477,7 +478,7 @@ def check_none_serves(settings: Settings) -> None:
 
 
 def as_newcomer(identity: Identity, settings: Settings) -> Member:
-    """This node as it asks a cluster to let it in."""
+    """This node as a ``Member``, for its request to join."""
     return Member(
         member_id=identity.member_id,
         node_id=identity.node_id,
@@ -493,10 +494,10 @@ def as_newcomer(identity: Identity, settings: Settings) -> Member:
 def enter_cluster(
     disk: ReplicationLog, state: StateDb, lobby: Lobby, pause: Callable[[], None]
 ) -> Identity:
-    """Restore, join or found a cluster; returns the identity, now with the cluster's id.
+    """Restore, join or bootstrap a cluster. Returns the identity, now with the cluster's id.
 
-    The id is saved last. So if a log has entries but no cluster id, a founding was interrupted of
-    which nobody else has heard yet, and it is finished here.
+    The id is saved last. So a log with entries but no cluster id means an interrupted bootstrap
+    that no other node knows of yet, and it is finished here.
     """
     me, restore_from, cluster_id = lobby.me, lobby.settings.restore_from, ""
     if restore_from is not None:
@@ -531,10 +532,11 @@ def enter_cluster(
 
 
 def _after_all_lives_ns(revision: int) -> int:
-    """When the next life of this data begins: now, unless the clock is behind that of the backup.
+    """The time at which a restored cluster's revisions start: now, unless the backup is later.
 
-    Then the old cluster may have gone on from there, and so may another one with the same backup. With
-    their numbers, watchers of theirs would miss changes here. Chance keeps them apart.
+    In that case the old cluster may have continued from the backup's revision, and so may another
+    restore of it. If revisions overlapped, their watchers would miss changes here. A random offset
+    keeps them apart.
     """
     now_ns = time.time_ns()
     if now_ns // 1000 > revision:
@@ -544,10 +546,10 @@ def _after_all_lives_ns(revision: int) -> int:
 
 
 def join_cluster(lobby: Lobby, pause: Callable[[], None]) -> str:
-    """The id of the cluster that has let this node in; "" if there is none and it should found one.
+    """Join a cluster and return its id; "" if there is none and this node should bootstrap one.
 
-    Asks until it is one or the other, with a ``pause`` after each round. Raises JoinError if the
-    cluster refuses this node for good.
+    Asks until one of the two holds, with a ``pause`` after each round. Raises JoinError if the
+    cluster refuses this node permanently.
     """
     settings = lobby.settings
     while True:

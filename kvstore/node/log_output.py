@@ -1,6 +1,6 @@
-"""Logging to stderr, as text or JSON. One thread alone waits for the reader.
+"""Logging to stderr, as text or JSON. Only a dedicated thread blocks on the output.
 
-Each module logs to ``logging.getLogger(__name__)``. ``set_up`` is called once, on thread ``main``.
+Each module logs to ``logging.getLogger(__name__)``. Thread ``main`` configures it once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ FLUSH_S: Final = 1.0
 
 
 def set_up(settings: Settings) -> None:
-    """Have everything logged as the settings say."""
     handler: logging.Handler = logging.NullHandler()
     # Without stderr its file number may become that of a data file: nothing may be written to it.
     if sys.stderr is not None:
@@ -36,11 +35,11 @@ def set_up(settings: Settings) -> None:
 
 
 class LogQueue(QueueHandler):
-    """Has a thread, ``log-writer``, write what all others log.
+    """A log handler that queues records for the thread ``log-writer``.
 
-    Stderr may be a pipe that nobody reads, or a file on a slow disk. A thread that waited for
-    either while it held a lock of the node would stop the node. Records that find no room in the
-    queue are lost; the next that finds some says how many.
+    Stderr may be a pipe that nobody reads, or a file on a slow disk. A thread that blocked on
+    either while holding a lock of the node would stall the node. If the queue is full, records are
+    dropped; the next one that fits says how many.
     """
 
     def __init__(self, fd: int) -> None:
@@ -52,13 +51,13 @@ class LogQueue(QueueHandler):
         threading.Thread(target=self._run, name="log-writer", daemon=True).start()
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
-        """Make the text now, because the arguments may change."""
+        """Format the message now, because the arguments may change."""
         with suppress(Exception):  # if they don't fit the message, ``_write`` reports it
             record.msg, record.args = _message_of(record), None
         return record
 
     def enqueue(self, record: logging.LogRecord) -> None:
-        """Leave the record to ``log-writer``. Never waits."""
+        """Queue the record for ``log-writer``. Never blocks."""
         try:
             if self._lost_count:
                 text = f"{self._lost_count} lines of the log are lost: the program that reads them is too slow"
@@ -89,20 +88,20 @@ class LogQueue(QueueHandler):
             while data:
                 data = data[os.write(self._fd, data) :]
         except OSError:
-            pass  # there is nobody to tell
+            pass  # nowhere to report it
         except Exception:  # noqa: BLE001  # a bug in the call that logged this
             self.handleError(record)
 
 
-# ---- Texts ---------------------------------------------------------------------------------------
+# ---- Escaping ------------------------------------------------------------------------------------
 
 _CONVERSION: Final = re.compile(r"=?%[^a-z]*[a-z]")
 
 
 def _message_of(record: logging.LogRecord) -> str:
-    """The message in one line. A text after ``key=`` is one word there, with no ``=`` in it.
+    """The message on one line, with each value after ``key=`` free of spaces and ``=``.
 
-    It may be a name that a stranger has chosen. Other programs read the log, and block addresses
+    A value may be a name chosen by an attacker. Other programs read the log, and block addresses
     that they find in it.
     """
     if isinstance(record.args, tuple) and record.args:
@@ -128,7 +127,7 @@ def _escaped(text: str, others: str = "") -> str:
 
 
 def formatter_for(settings: Settings) -> logging.Formatter:
-    """How the lines look under ``--log-format``."""
+    """The formatter that ``--log-format`` selects."""
     if settings.log_format == "json":
         return _JsonFormatter()
     return _TextFormatter("%(asctime)s %(levelname)s %(threadName)s %(message)s")

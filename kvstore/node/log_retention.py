@@ -1,10 +1,11 @@
-"""The part of the log that this node keeps for restores: ``--backup-log``.
+"""Retention of the archived log for point-in-time recovery: ``--backup-log``.
 
-The log itself leaves it there (``raft/storage/log_archive.py``), which costs a write nothing. Here it is removed:
+The write-ahead log archives its own segments (``raft/storage/log_archive.py``), at no cost to
+writes. This module deletes them:
 
-Rule 1: what is too old goes, unless a restore to the oldest moment that counts would need it. So while no
-backups can be made, the log since the last one stays.
-Rule 2: the oldest part goes, however young it is, before the disk gets full.
+Rule 1: expired segments are deleted, unless a restore to the start of the retention period needs
+them. So while no backups can be made, the log since the last one stays.
+Rule 2: the oldest segments are deleted, whatever their age, before the disk fills up.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from raft.storage.log_archive import kept_stretches
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 5.0
-QUIET_S: Final = 3600.0  # a disk may be short all the time, which is worth one line
-# The log must not bring the disk to where the node complains, however fast it grows between two looks.
+QUIET_S: Final = 3600.0  # a disk may be low permanently, which is worth only one line
+# The archive must not trigger the node's disk warning, however fast it grows between two checks.
 ROOM_BYTES: Final = 2 * DISK_WARNING_BYTES
 
 
@@ -51,16 +52,16 @@ def remove_old(service: Service, backups: Sequence[Base]) -> None:
 
 
 class KeptLog:
-    """Leaves room on the disk. Thread ``node-watch``."""
+    """Deletes archived log segments to keep disk space free. Thread ``node-watch``."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
         self._settings = service.settings
         self._next_s = 0.0  # monotonic
-        self._cut_s = float("-inf")  # when it was last cut for want of room (monotonic)
+        self._cut_s = float("-inf")  # when segments were last deleted for lack of space (monotonic)
 
     def look(self) -> None:
-        """Remove the oldest segments, now and then. STATUS says what is wrong."""
+        """Periodically delete the oldest segments if space is low. Problems show in STATUS."""
         now_s = time.monotonic()
         if now_s < self._next_s:
             return
@@ -74,7 +75,7 @@ class KeptLog:
                     )
                 self._cut_s = now_s
         except FileNotFoundError:
-            return  # ``remove_old`` was faster
+            return  # ``remove_expired_segments`` was faster
         except OSError as error:
             trouble = f"the log for point-in-time recovery can't be shortened: {error}"
         promised_s = self._settings.backup_log_s or 0.0
@@ -83,7 +84,7 @@ class KeptLog:
         self._service.troubles.note("kept log", trouble)
 
     def _cut(self) -> bool:
-        """Whether there was no room for all of it."""
+        """Delete the oldest segments until enough is free. True if any went for lack of space."""
         kept = [stretch.path for stretch in kept_stretches(self._settings.data_dir)]
         sizes = [path.stat().st_size for path in kept]
         size_bytes = sum(sizes)

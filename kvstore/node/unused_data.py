@@ -1,4 +1,4 @@
-"""Finds data that a new node would replace by an empty store.
+"""Finds existing data directories, so that a renamed node does not start empty by mistake.
 
 A node's default data directory is named after the node, and with ``--bootstrap-expect`` the node is
 named after its address. After either has changed, the node sees an empty directory, as at its first
@@ -6,7 +6,8 @@ start. Its data then lies beside that directory, and no process uses it.
 
 Adding or dropping ``--data-dir data`` has the same effect, with the data one level below or above.
 
-An explicit ``--data-dir`` is checked only for data inside it: that is how to create a second cluster on
+An explicit ``--data-dir`` is checked only for data inside it: that is how to create a second
+cluster on
 purpose.
 
 Used by ``kvstore/node/joining.py`` on thread ``main``, and by the manager.
@@ -47,7 +48,7 @@ def unused_data_in(parent: Path) -> list[UnusedData]:
 
 
 def unused_data_beside(settings: Settings) -> list[UnusedData]:
-    """Unused data around a default data directory, or inside a chosen one, that is in no cluster yet."""
+    """Unused data near this node's directory, if that belongs to no cluster yet."""
     if settings.restore_from is not None or settings.in_memory or _member_name(settings.data_dir):
         return []
     return unused_data_in(settings.data_dir if _is_chosen(settings) else settings.data_dir.parent)
@@ -71,7 +72,7 @@ def sibling_warning(settings: Settings) -> str:
 
 
 def data_of_former_address(settings: Settings) -> list[UnusedData]:
-    """The same for a node that is named after its address, without its peers on this machine."""
+    """Unused data of a node named after its address, except that of its peers on this machine."""
     if not settings.bootstrap_expect or settings.learner or "node-id" in settings.origins:
         return []
     found = unused_data_beside(settings)

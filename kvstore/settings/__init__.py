@@ -1,1 +1,1 @@
-"""What can be chosen for a node? By flag, file or variable."""
+"""A node's settings, from flags, environment variables or a file."""

@@ -1,4 +1,4 @@
-"""Where a node answers: host and port."""
+"""Parsing and formatting of host:port addresses."""
 
 from __future__ import annotations
 

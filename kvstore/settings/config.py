@@ -19,7 +19,7 @@ from raft.transport.tls import TlsFiles
 Replication = Literal["quorum", "async"]
 Fsync = Literal["always", "no"]
 ReadMode = Literal["quorum", "lease"]
-# Which keys go when the data reaches --max-memory, in Redis' words and order.
+# Which keys are evicted when the data reaches --max-memory, with Redis' names and order.
 MemoryPolicy = Literal[
     "volatile-lru",
     "volatile-lfu",
@@ -106,7 +106,7 @@ class Settings:
     sentinel_auth: bool
     access_optional: bool
     max_clients: int
-    databases: int  # wished for: see ``Proposals.add_databases``
+    databases: int  # requested: see ``Proposals.add_databases``
     request_bytes_max: int
     memory_bytes_max: int  # 0: no limit
     memory_policy: MemoryPolicy
@@ -114,7 +114,7 @@ class Settings:
     backup_every_s: float  # 0: never
     backup_keep: int
     backup_to: Path
-    backup_log_s: float | None  # 0: it is not kept; None: as long as the backups, if there is room
+    backup_log_s: float | None  # 0: it is not kept; None: as long as the backups, if space allows
     notify_keyspace_events: str  # see kvstore/protocol/keyspace_events.py; "" for none
     log_level: LogLevel
     log_format: LogFormat
@@ -125,7 +125,7 @@ class Settings:
 
     @property
     def tls(self) -> TlsFiles | None:
-        """The files for TLS; None: it is not spoken."""
+        """The files for TLS; None if TLS is off."""
         if self.tls_cert is None or self.tls_key is None:
             return None
         return TlsFiles(self.tls_cert, self.tls_key, self.tls_ca)
@@ -133,13 +133,13 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One row of the table: the flag ``--name``, a key of the TOML file, an environment variable."""
+    """One setting: the flag ``--name``, a key of the TOML file, and an environment variable."""
 
     name: str
     metavar: str  # also says how the value is read: kvstore/settings/parsing.py
     help: str
     default: str = ""  # as one would type it; "" if it is derived from other settings
-    derived: str = "none"  # where there is no default: what it is derived from, for people
+    derived: str = "none"  # without a default: what it is derived from, for --help
 
     @property
     def flag(self) -> str:
@@ -251,7 +251,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
         Setting(
             "learner",
             "",
-            "Join as a learner: a full copy of the data that never votes, for the programs on this "
+            "Join as a learner: a full copy of the data that never votes, for the applications on this "
             "machine. No effect on a node that is a member already.",
             "false",
         ),

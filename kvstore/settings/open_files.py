@@ -1,4 +1,4 @@
-"""How many clients the system's limit of open files (``ulimit -n``) has room for.
+"""Fits the number of clients to the system's limit of open files (``ulimit -n``).
 
 Otherwise a crowd of clients could leave no file for the log.
 """
@@ -13,8 +13,8 @@ from typing import Final
 # Open files that are kept for the log, the state, the peers (128 connections at most) and --http-port
 # (64).
 FILES_RESERVED: Final = 256
-# The last ones are for no connection, however many files the log takes, or a lower limit allows. With
-# a small limit they are a share of it.
+# No connection may take the last file descriptors, however many the log uses or a lower limit
+# allows. With a small limit they are a share of it.
 LAST_FILES: Final = 64
 LAST_FILES_SHARE: Final = 1 / 4
 OPEN_MAX: Final = 10240  # some versions of macOS refuse any more, and begin with 256
@@ -39,7 +39,7 @@ def files_max() -> int:
 
 
 def is_one_of_the_last(fd: int) -> bool:
-    """Whether a connection may not keep this file.
+    """Whether ``fd`` is one of the last descriptors, which a connection may not keep.
 
     Its number tells how many are open, because the system gives the lowest that is free.
     """

@@ -1,4 +1,4 @@
-"""Reading the settings: flags, environment, file.
+"""Parses the settings from flags, environment variables and the TOML file.
 
 Rule 1: later sources win: defaults, then the TOML file (``--config``), then the environment
 (``KV_<NAME>``), then the flags.
@@ -101,10 +101,10 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
 
 
 def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
-    """The flags of a server that gets ``given`` in addition to those that it has, a word each.
+    """Merge the flags ``given`` into those that a server already has, one argument each.
 
-    A flag takes the place of the one of its name, and ``--name=`` only takes that one away. Paths
-    become absolute, so that they hold in any directory. Raises ConfigError.
+    A flag replaces the one of the same name, and ``--name=`` only removes it. Paths become
+    absolute, so that they work from any directory. Raises ConfigError.
     """
     removals = {f"{row.flag}=": row.name for row in SETTINGS}
     flags = _from_command_line(held)
@@ -133,7 +133,7 @@ class _Raw:
 
 
 class _Parser(argparse.ArgumentParser):
-    """An ArgumentParser that raises ConfigError instead of ending the process."""
+    """An ArgumentParser that raises ConfigError instead of exiting."""
 
     def error(self, message: str) -> NoReturn:
         raise ConfigError(message)
@@ -263,7 +263,7 @@ FIELDS: Final = {
 
 
 def _value(row: Setting, raw: _Raw) -> Any:
-    """What the text means; None: the value is derived from other settings."""
+    """Parse a setting's text; None if the value is derived from other settings."""
     if not raw.text and not row.default:
         return None
     try:
@@ -310,9 +310,10 @@ def _build(raw: Mapping[str, _Raw]) -> Settings:
 def _choose_hosts(its: SimpleNamespace) -> bool:
     """Set ``host`` and ``advertise_host``. Whether this is a learner that finds its own address.
 
-    Programs on its machine use it at 127.0.0.1, and the other nodes have to reach it. So it listens on
-    every interface. Its client port does too, because the tools ask there how a node is. That opens no
-    door: other machines need the password there, and without one they are refused.
+    Applications on its machine use it at 127.0.0.1, and the other nodes have to reach it. So it
+    listens on every interface. Its client port does too, because the tools query a node's status
+    there. That exposes nothing: other machines need the password there, and without one they are
+    refused.
     """
     own = ""
     if its.learner and its.host is None and its.advertise_host is None:
@@ -330,9 +331,10 @@ def _every_interface(host: str) -> str:
 
 
 def _host_towards(addresses: Iterable[Address]) -> str:
-    """This machine's address on the way to the first of these that is another machine's.
+    """This machine's source address for reaching the first remote one of ``addresses``.
 
-    "" if all are this machine's. Raises AddressNotHereError if that is not known yet, as while a machine
+    "" if all are this machine's. Raises AddressNotHereError if that is not known yet, as while a
+    machine
     boots: the node would take another name and directory.
     """
     trouble = ""
@@ -340,11 +342,11 @@ def _host_towards(addresses: Iterable[Address]) -> str:
         try:
             family, kind, _, _, there = socket.getaddrinfo(*address, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, kind) as probe:
-                probe.connect(there)  # sends nothing: the system only chooses the way
+                probe.connect(there)  # sends nothing: the system only chooses the route
                 own = str(probe.getsockname()[0])
         except OSError as error:
             trouble = (
-                f"--join: there is no way to {address} yet: {error.strerror}. If it is gone for good, "
+                f"--join: there is no route to {address} yet: {error.strerror}. If it is gone permanently, "
                 "remove it from --join"
             )
             continue
@@ -444,7 +446,7 @@ def _word(words: Sequence[str], text: str) -> str:
 
 
 class _Kind(NamedTuple):
-    """What the values of a setting have in common with others of the same metavar."""
+    """The parser and the TOML types for all settings with the same metavar."""
 
     parse: Callable[[str], Any]
     types: tuple[type, ...] = (str,)  # that it may have in the TOML file

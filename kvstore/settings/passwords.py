@@ -1,4 +1,4 @@
-"""The file with passwords. The tools of a server's host read it too."""
+"""Reads the password file, for the server and for the tools on its host."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from kvstore.errors import AccessError
 from raft.util.text_file import read_text
 
-DEFAULT_USER: Final = "default"  # whoever has not said a name
+DEFAULT_USER: Final = "default"  # for clients that give no user name
 
 
 class PasswordFileError(AccessError):

@@ -1,4 +1,4 @@
-"""Whether settings fit each other. Their files are checked, too."""
+"""Validates the settings against each other, and checks the files that they name."""
 
 from __future__ import annotations
 

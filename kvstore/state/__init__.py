@@ -1,1 +1,1 @@
-"""What is replicated, and how is it saved?"""
+"""The replicated state: the store, its log entries, and its files on disk."""

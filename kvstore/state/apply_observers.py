@@ -1,7 +1,7 @@
-"""Those who follow the state: each command of the log that has changed a key, in its order.
+"""Observers that are notified, in log order, of each applied command that changed a key.
 
-The feed of changes, the caches of clients and the replicas of other makers are followers. While there
-is none, to follow costs nothing.
+The change feed, client-side caching and Redis replicas are observers. While there is none, this
+costs nothing.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ log = logging.getLogger(__name__)
 
 
 class Follower(Protocol):
-    """Hears what the log does to the keys.
+    """Receives the changes that log entries make to keys.
 
-    All methods but ``applied`` are called while the store lock is held, by the thread that applies:
-    they have to be quick, and may read the store, which is as the command has left it. What they are
-    given may be kept, but for ``touched``, which changes.
+    All methods but ``on_applied`` are called by the applying thread with the store lock held. They
+    must be quick, and may read the store, which is as the command left it. They may keep their
+    arguments, except ``touched``, which is reused.
     """
 
     def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
-        """Entry ``index`` has set these keys of database 0. The last of them has this revision."""
+        """Entry ``index`` set these keys of database 0. The last of them has this revision."""
 
     def on_command(
         self, index: int, database: int, argv: Argv, reply: Reply, touched: Touched
     ) -> None:
-        """A command in entry ``index`` has changed something. It may be one of the log's own.
+        """A command in entry ``index`` changed something. It may be an internal command.
 
-        The one that changes the libraries of functions has touched no key.
+        The one that changes the function libraries touches no key.
         """
 
     def on_transaction(self, *, begins: bool) -> None:
-        """The commands between two such calls belong together. Transactions may hold others."""
+        """Marks the beginning or end of a transaction. Transactions may be nested."""
 
     def on_other_state(self) -> None:
-        """Another state took the place of this one, another life of it begins, or this follower failed.
+        """The observer must start over: a snapshot was installed, a backup restored, or it failed.
 
-        The first comes from another node, and entries may have been left out. The second is a backup
-        that was restored: revisions go on much later, and what came after the backup is no more. After
-        the last, some of what it was told is missing.
+        After a snapshot from another node, entries may have been skipped. After a restore,
+        revisions continue much later, and what followed the backup is gone. After a failure, it has
+        missed some notifications.
         """
 
     def applied(self, index: int) -> None:
@@ -53,14 +53,14 @@ class Follower(Protocol):
 
 
 def tell(followers: Iterable[Follower], say: Callable[[Follower], None]) -> None:
-    """Let each of them hear something. One that fails begins anew: it must not stop the log.
+    """Call ``notify`` on each observer. One that raises is reset: it must not stop the log.
 
     Else all nodes would die of the same entry, and again after each restart.
     """
     for follower in followers:
         try:
             say(follower)
-        except Exception:  # a bug, which ends what this one knows and nothing else
+        except Exception:  # a bug, which only costs this observer its state
             log.exception(
                 "%s failed at an entry of the log, and starts again", type(follower).__name__
             )

@@ -1,19 +1,19 @@
-"""Writes as entries of the log: commands with their envelopes.
+"""Encodes write commands, with their envelopes, as the payload of log entries.
 
-An entry is stored and committed whole, and each of its commands succeeds or fails alone. Around each
-stands an *envelope*: the database that it is about, and its place in the client's session.
+An entry is stored and committed whole, but each of its commands succeeds or fails alone. Each has
+an *envelope*: its database, and its position in the client's session.
 
-    format 4    a header, a column for each field of the envelopes that any of them has, the words;
-                or the header, and plain SETs as their clients have sent them
-    format 3    the same without envelopes: before level 6 they are spelled as words
-    format 1    one command, with its envelope in words: servers write these for themselves
+    format 4    a header, a column for each field of the envelopes that any of them has, the args;
+                or the header, and fast-path SETs as their clients sent them
+    format 3    the same without envelopes: before level 6 they are encoded as args
+    format 1    one command, with its envelope as args: for the servers' internal entries
     format 2    one command of a client session, at level 1
 
-    IN database                                       these words may stand before a command,
+    IN database                                       these args may precede a command,
     SESSION DO session serial first-unanswered        and these
 
 All numbers are big-endian. Logs on disk hold these bytes, so a change needs a new format number. A
-new column needs a new level alone: a program refuses columns that it does not know.
+new column needs only a new level: a node refuses columns that it does not know.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Once = tuple[int, int, int]
 
 
 class Envelope(NamedTuple):
-    """What stands around a command in the log."""
+    """A logged command's database and session tag."""
 
     database: int = 0
     once: Once | None = None  # None: it belongs to no session
@@ -52,28 +52,28 @@ PLAIN: Final = IN_DATABASE[0]
 BATCH_BYTES_MAX: Final = 48 * 1024
 
 _ONE: Final = 1
-_HEADER = struct.Struct(">BQI")  # format, now_ms, argc; the length of each word; the words
+_HEADER = struct.Struct(">BQI")  # format, now_ms, argc; the length of each arg; the args
 _STAMP = struct.Struct(">Q")  # follows the format in all but the next one
 _ONE_OF_SESSION: Final = 2
-_SESSION_HEADER = struct.Struct(">BQQQBQI")  # format and a Once; then a payload of format 1
+_SESSION_HEADER = struct.Struct(">BQQQBQI")  # format and a SessionTag; then a payload of format 1
 _BATCH: Final = 3
 _ENVELOPES: Final = 4
-# Format, now_ms, how many commands there are, how many words in all. Then the number of words of
-# each command, the length of each word, and the words.
+# Format, now_ms, the number of commands, the total number of args. Then each command's argc, the
+# length of each arg, and the args.
 _BATCH_HEADER = struct.Struct(">BQII")
 # In format 4 a byte follows that says which columns are there, and then these.
-_DATABASES, _SESSIONS = 1, 2  # a byte for each command; a Once for each, 0 0 0 for none
-# In their place: all commands are SETs without an envelope, and the rest is as in RESP.
+_DATABASES, _SESSIONS = 1, 2  # a byte for each command; a SessionTag for each, 0 0 0 for none
+# Instead of columns: all commands are SETs without an envelope, and the rest is RESP.
 _SETS: Final = 4
 _ONCE = struct.Struct(">QQQ")
 _NO_ONCE: Final = (0, 0, 0)
 
 
-# ---- Envelopes in words ------------------------------------------------------------------------
+# ---- Envelopes as args - ------------------------------------------------------------------------
 
 
 def enclosed(argv: Argv, database: int = 0) -> Write:
-    """A command that a client or an entry spells with its envelope. Raises ValueError."""
+    """Split the IN and SESSION DO prefixes off a command, as its envelope. Raises ValueError."""
     if argv[0] == b"IN":
         database, argv = int(argv[1]), argv[2:]
         if not 0 <= database < DATABASES_MAX:
@@ -85,7 +85,7 @@ def enclosed(argv: Argv, database: int = 0) -> Write:
 
 
 def in_words(write: Write) -> Argv:
-    """The opposite of ``enclosed``."""
+    """The command with its envelope as prefix args: the inverse of ``split_envelope``."""
     (database, once), argv = write
     if once is not None:
         argv = [b"SESSION", b"DO", *(b"%d" % number for number in once), *argv]
@@ -96,7 +96,7 @@ def in_words(write: Write) -> Argv:
 
 
 def encode_payload(now_ms: int, argv: Argv) -> bytes:
-    """One checked command in words, and its stamp, as ``Entry.data``."""
+    """Encode one validated command, envelope inline, and its timestamp as ``Entry.data``."""
     argc = len(argv)
     if argc > SESSION_WORDS and argv[0].upper() == b"SESSION" and argv[1].upper() == b"DO":
         (_, once), argv = enclosed(argv)
@@ -109,7 +109,7 @@ def encode_payload(now_ms: int, argv: Argv) -> bytes:
 
 
 def encode_words(now_ms: int, commands: Sequence[Argv]) -> bytes:
-    """Lists of words and their stamp, in format 3."""
+    """Encode argument lists and their timestamp, in format 3."""
     return _encode(_BATCH, now_ms, commands)
 
 
@@ -123,7 +123,7 @@ def _encode(
 
 
 def encode_batch(now_ms: int, writes: Sequence[Write], level: int) -> bytes:
-    """Checked commands that are proposed together, and their stamp, as ``Entry.data``."""
+    """Encode validated commands that are proposed together, and a timestamp, as ``Entry.data``."""
     if level < ENVELOPES_LEVEL:
         return encode_words(now_ms, [*map(in_words, writes)])
     envelopes, commands = zip(*writes, strict=True)
@@ -146,7 +146,7 @@ def _encode_columns(envelopes: Sequence[Envelope]) -> bytes:
 def encode_batches(
     now_ms: int, writes: Sequence[Write], level: int
 ) -> Iterator[tuple[bytes, Sequence[Write]]]:
-    """The same as few entries, each with its commands.
+    """Encode ``writes`` as few entries, and yield each payload with its commands.
 
     The commands of an entry take BATCH_BYTES_MAX at most, unless it has a single one. At level 1
     each command is an entry.
@@ -155,7 +155,7 @@ def encode_batches(
         yield from ((encode_payload(now_ms, in_words(write)), [write]) for write in writes)
         return
     payload = encode_batch(now_ms, writes, level)
-    if len(payload) <= BATCH_BYTES_MAX or len(writes) == 1:  # as nearly always
+    if len(payload) <= BATCH_BYTES_MAX or len(writes) == 1:  # the common case
         yield payload, writes
         return
     begin = size_bytes = 0
@@ -170,9 +170,9 @@ def encode_batches(
 
 
 def grouped_sets(runs: Sequence[PlainSets]) -> Iterator[PlainSets]:
-    """Plain SETs that are proposed together: those of each entry, from ENVELOPES_LEVEL on.
+    """Merge fast-path SETs that are proposed together into one group per entry.
 
-    An entry has BATCH_BYTES_MAX at most, unless it is a single run.
+    Needs ENVELOPES_LEVEL. An entry has BATCH_BYTES_MAX at most, unless it is a single input group.
     """
     begin = size_bytes = 0
     for end, run in enumerate(runs):
@@ -185,13 +185,13 @@ def grouped_sets(runs: Sequence[PlainSets]) -> Iterator[PlainSets]:
 
 
 def encode_sets(now_ms: int, sets: PlainSets) -> bytes:
-    """One of those as ``Entry.data``."""
+    """Encode a group of fast-path SETs as ``Entry.data``."""
     count = len(sets.keys)
     return _BATCH_HEADER.pack(_ENVELOPES, now_ms, count, SET_WORDS * count) + b"\x04" + sets.data
 
 
 def restamped(data: bytes, now_ms: int) -> bytes:
-    """The same entry, not of a client session at level 1, with another stamp."""
+    """Replace a payload's timestamp. Not for format 2 (a client session at level 1)."""
     return b"".join((data[:1], _STAMP.pack(now_ms), data[1 + _STAMP.size :]))
 
 
@@ -199,7 +199,7 @@ def restamped(data: bytes, now_ms: int) -> bytes:
 
 
 def stamp_of(data: bytes) -> int:
-    """The stamp alone. Raises ValueError if there is none."""
+    """Decode only the timestamp. Raises ValueError if there is none."""
     at = _SESSION_HEADER.size - _HEADER.size + 1 if data[:1] == b"\x02" else 1
     if len(data) < at + _STAMP.size:
         raise ValueError("a payload's header is cut short")
@@ -210,9 +210,10 @@ def stamp_of(data: bytes) -> int:
 def decode_sets(
     data: bytes, known: dict[bytes, PlainSets] | None = None
 ) -> tuple[int, PlainSets] | None:
-    """The opposite of ``encode_sets``; None if this is something else.
+    """The inverse of ``encode_sets``; None for any other payload.
 
-    ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from it.
+    ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from
+    it.
     """
     at = _BATCH_HEADER.size
     if data[:1] != b"\x04" or data[at : at + 1] != b"\x04":
@@ -228,7 +229,7 @@ def decode_sets(
 
 
 def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
-    """The stamp, and the commands with their envelopes.
+    """Decode a payload into its timestamp, and the commands with their envelopes.
 
     Raises ValueError for bytes that no function here makes.
     """
@@ -241,7 +242,7 @@ def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
 
 
 def decode_words(data: bytes) -> tuple[int, Sequence[Argv]]:
-    """What the formats before 4 hold. Raises ValueError."""
+    """Decode a payload of formats 1 to 3 into timestamp and argument lists. Raises ValueError."""
     if data[:1] == b"\x03":
         now_ms, count, words_count = _batch_header(data)
         return now_ms, _commands(data, _BATCH_HEADER.size, count, words_count)
@@ -259,7 +260,7 @@ def decode_words(data: bytes) -> tuple[int, Sequence[Argv]]:
     if payload_format != _ONE:
         raise ValueError(f"unknown payload format {payload_format}")
     if not argc:
-        raise ValueError("a command without a word")
+        raise ValueError("a command without arguments")
     return now_ms, [session + _words(data, start, argc)]
 
 
@@ -300,19 +301,19 @@ def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
 
 
 def _commands(data: bytes, at: int, count: int, words_count: int) -> list[list[bytes]]:
-    """So many commands, after the number of words of each, which begin at ``at``."""
+    """Decode ``count`` commands, whose argument counts begin at ``at``."""
     lengths_at = at + 4 * count
     if len(data) < lengths_at:
         raise ValueError("a payload's header is cut short")
     argcs = struct.unpack_from(f">{count}I", data, at)
     if not count or 0 in argcs or sum(argcs) != words_count:
-        raise ValueError(f"{count} commands of {words_count} words do not fit together")
+        raise ValueError(f"{count} commands of {words_count} arguments do not fit together")
     words = _words(data, lengths_at, words_count)
     return [words[begin:end] for begin, end in pairwise(accumulate(argcs, initial=0))]
 
 
 def _words(data: bytes, at: int, count: int) -> list[bytes]:
-    """The words after their lengths, which begin at ``at``. They are the rest of ``data``."""
+    """Decode ``count`` args, whose lengths begin at ``at``. They fill the rest of ``data``."""
     start = at + 4 * count
     if len(data) < start:
         raise ValueError(f"a payload's {count} lengths are cut short")

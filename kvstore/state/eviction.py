@@ -1,12 +1,12 @@
-"""Which keys go when the data reaches ``--max-memory``.
+"""Chooses the keys to evict when the data reaches ``--max-memory``.
 
-The primary chooses, and entries of the log delete (EVICT, see ``kvstore/data/keys.py``). So all nodes
-lose the same keys. All nodes know which keys are in use (``kvstore/data/engine/key_access.py``).
+The primary chooses, and log entries delete (EVICT, see ``kvstore/data/keys.py``). So all nodes
+evict the same keys. All nodes track key accesses (``kvstore/data/engine/key_access.py``).
 
-Of a few keys drawn at random the one goes that is worth least to the policy. They are drawn from a
-list of all keys that may go, because a dict has no random key. The list is made anew when half of
-it is used up, or most of its keys are gone. This takes some 30 ms per million keys. Keys that came
-later are safe until then.
+As in Redis, a few keys are sampled at random, and the one that the policy ranks lowest is evicted.
+They are sampled from a list of all candidates, because a dict has no random key. The list is
+rebuilt when half of it is used up, or most of its keys are gone. This takes some 30 ms per million
+keys. Newer keys are safe until then.
 
 No I/O, no clock. The caller holds the store lock.
 """
@@ -38,10 +38,10 @@ def has_candidates(policy: MemoryPolicy, databases: Iterable[Keyspace]) -> bool:
 
 
 class Evictor:
-    """Chooses keys by one policy."""
+    """Chooses the keys to evict under one policy."""
 
     def __init__(self, policy: MemoryPolicy, random: Random, uses: KeyUses) -> None:
-        """``uses`` are counted if the policy asks for that."""
+        """``key_access`` has the LRU or LFU data, if the policy needs it."""
         self.policy = policy
         self._uses = uses
         self._random = random
@@ -81,10 +81,10 @@ class Evictor:
         return names
 
     def _draw(self, keys: Keyspace, chosen: Set[bytes]) -> Iterator[bytes]:
-        """Take keys from the list, in no order, that may still go.
+        """Remove and yield random keys from the candidate list that can still be evicted.
 
-        If most keys of the list are gone, as after FLUSHALL, those that are left are no fair sample: they are the
-        ones that clients use. So it is made anew at once.
+        If most of the list's keys are gone, as after FLUSHALL, the rest are a biased sample: they
+        are the ones that clients use. So the list is rebuilt at once.
         """
         gone_count = 0
         while names := self._list(keys, chosen):
@@ -102,7 +102,7 @@ class Evictor:
                 gone_count = 0
 
     def _worth(self, keys: Keyspace, key: bytes) -> tuple[int, ...]:
-        """The least goes first. Among equals it is the key whose last change is longest ago."""
+        """The sort key for eviction, lowest first. Ties go to the key that was changed longest ago."""
         if not keys.is_alive(key):
             return -1, 0  # it has expired, and is about to go in any case
         version = keys.version(key)

@@ -1,11 +1,11 @@
-"""Scripts that a secondary has handed over, as the log and the state hold them.
+"""The log commands for scripts that a secondary forwards to the primary.
 
-    JOB name text                                   a client at another node wants this
-    CALLED name text                                what its scripts have called, if its node wants to know
-    ANSWER name count reply* (EXEC's words)         the primary has done it: its replies, and its writes
+    JOB name text                                a script request from a client of another node
+    CALLED name text                             the calls that its scripts made, if that node asked
+    ANSWER name count reply* (EXEC's args)       the primary has run it: its replies, and its writes
 
-The second one stands before the third in the same transaction. ``kvstore/scripts/forwarded.py`` makes them,
-``kvstore/state/store.py`` carries them out.
+CALLED precedes ANSWER in the same transaction. ``kvstore/scripts/forwarded.py`` builds them, and
+``kvstore/state/store.py`` executes them.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from kvstore.state.transactions import encode_exec
 
 
 class JobAnswer(NamedTuple):
-    """What came of a job."""
+    """The outcome of a forwarded script request."""
 
     name: bytes
     replies: Sequence[bytes]
-    entry_index: int  # that the log has it at
+    entry_index: int  # of its ANSWER in the log
     has_written: bool = False
     calls: bytes = b""  # as ``kvstore/scripts/call_observer.py`` encodes them
 
 
 def answer_request(name: bytes, replies: Sequence[bytes], writes: Sequence[Write] = ()) -> Argv:
-    """The ANSWER command."""
+    """Build the ANSWER command for a script request."""
     done = encode_exec(writes) if writes else ()
     return [b"ANSWER", name, b"%d" % len(replies), *replies, *done]
 

@@ -1,8 +1,9 @@
-"""The libraries of functions, for FCALL.
+"""Function libraries for FCALL: their storage, metadata and dump format.
 
-All libraries are one text of the replicated state (``kvstore.state.store.LIBRARIES``). So a change of one
-sees all others, and no two can have a function of the same name, in capitals or not. Each library goes with
-a list of its functions, made when it was loaded. So a node can tell what there is without running Lua.
+All libraries are stored in one system key (``kvstore.state.store.LIBRARIES``). So a change to one
+sees all others, and no two can have a function of the same name, ignoring case. Each library is
+stored with the list of its functions, made when it was loaded. So a node can list them without
+running Lua.
 
 FUNCTION DUMP has Redis' format: each library's code behind a mark, then the trailer of any dump.
 """
@@ -29,7 +30,7 @@ _NAME: Final = re.compile(rb"[A-Za-z0-9_]+")
 
 
 class Function(NamedTuple):
-    """What is known of a function without running it."""
+    """A registered function's metadata."""
 
     name: bytes
     flags: Sequence[bytes]
@@ -45,7 +46,7 @@ class Library(NamedTuple):
 
 
 def encode_libraries(libraries: Iterable[Library]) -> bytes:
-    """Their text; "" if there are none. Raises TooLargeError."""
+    """Encode the value of the LIBRARIES system key; empty if none. Raises TooLargeError."""
     rows: list[Sequence[bytes]] = []
     for name, code, functions in libraries:
         rows.append((name, code, b"%d" % len(functions)))
@@ -80,11 +81,11 @@ def _function(words: Sequence[bytes]) -> Function:
     return Function(name, flags.split(), description[0] if description else None)
 
 
-# ---- Loading: the process for scripts runs a library, and tells which functions it has ------------
+# ---- Loading: the script worker runs a library, and reports its functions ------------- ------------
 
 
 def name_of(code: bytes) -> bytes:
-    """The library's name, which its first line tells. Raises BadRequestError."""
+    """Parse the library's name from its shebang line. Raises BadRequestError."""
     line, newline, _ = code.partition(b"\n")
     if not line.startswith(b"#!"):
         raise BadRequestError("Missing library metadata")
@@ -120,14 +121,15 @@ def body_of(code: bytes) -> bytes:
 
 
 def describe(functions: Iterable[Function]) -> bytes:
-    """What the process tells of a library that it has loaded."""
+    """Encode the script worker's report of the functions that a library registered."""
     return encode_words(0, [*map(_words, functions)])
 
 
 def library_of(code: bytes, description: bytes) -> Library:
-    """The library that the process has described. Raises BadRequestError if it has no function.
+    """Build a library from the script worker's report. Raises BadRequestError if it is empty.
 
-    A script may have broken out of Lua there, so this believes only what a library can register.
+    A script may have escaped the Lua sandbox there, so this accepts only what a library can
+    register.
     """
     functions = []
     with suppress(ValueError):
@@ -135,7 +137,7 @@ def library_of(code: bytes, description: bytes) -> Library:
     if not functions:
         raise BadRequestError("No functions registered")
     if not all(_NAME.fullmatch(name) and {*flags} <= {*FLAGS} for name, flags, _ in functions):
-        raise BadRequestError("the process for scripts has named functions that can't be")
+        raise BadRequestError("the script worker reported invalid functions")
     return Library(name_of(code), code, functions)
 
 
@@ -174,7 +176,7 @@ def split_shebang(code: bytes) -> tuple[frozenset[bytes] | None, bytes]:
 
 
 def joined(old: Sequence[Library], new: Sequence[Library]) -> list[Library]:
-    """Both, and those of the same name from ``new``. Raises BadRequestError if functions collide."""
+    """Merge ``new`` into ``old``, replacing by name. Raises BadRequestError if functions collide."""
     names = {library.name for library in new}
     libraries = [*(library for library in old if library.name not in names), *new]
     seen: set[bytes] = set()
@@ -190,12 +192,12 @@ def joined(old: Sequence[Library], new: Sequence[Library]) -> list[Library]:
 
 
 def dump(libraries: Iterable[Library]) -> bytes:
-    """As FUNCTION DUMP answers, here and in Redis."""
+    """The payload of FUNCTION DUMP, in Redis' format."""
     return with_trailer(rdb_records(libraries))
 
 
 def rdb_records(libraries: Iterable[Library]) -> bytes:
-    """As they stand in a ``dump.rdb``."""
+    """The libraries as records of a ``dump.rdb``."""
     return b"".join(_MARK + write_string(library.code) for library in libraries)
 
 

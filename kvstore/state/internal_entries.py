@@ -1,8 +1,8 @@
-"""Entries that servers write for themselves, without a client.
+"""Log entries that the servers propose themselves, without a client.
 
-Ten times a second a primary looks for expired keys, for data beyond --max-memory, for clocks that were
-set, for a level that all members have reached, for members without a place, and for a master that Redis'
-clients can be told of. If it finds more than one go may delete, it looks again as soon as that is
+Ten times a second the primary checks for expired keys, data beyond --max-memory, stepped clocks, a
+level that all members have reached, members without a node number, and a new master to advertise to
+Redis' clients. If there is more to delete than one batch allows, it checks again as soon as that is
 applied. The log of a new cluster begins with such entries too.
 """
 
@@ -21,7 +21,7 @@ from raft.core.membership import MemberId, Membership
 from raft.core.messages import Program
 
 PURGE_KEYS_MAX: Final = 500  # by one PURGE, which takes some ms: all clients wait meanwhile
-# One of the cluster's own texts: the member id that ``kvstore/handlers/advertised_master.py`` is about.
+# A system key: the member id of the advertised master (``kvstore/handlers/advertised_master.py``).
 ANNOUNCED_MASTER: Final = b"announced master"
 
 
@@ -57,10 +57,10 @@ def due_payloads(
 ) -> Sequence[bytes]:
     """The entries that are due now. The caller holds the store lock.
 
-    ``new_master`` is to be announced. Of each database ``keys_max`` keys are deleted at most.
+    ``new_master`` is to be advertised. At most ``keys_max`` keys of each database are deleted.
     """
     if not node.cluster_clock.is_sure:
-        return ()  # the clock is sure as soon as this node has applied its log
+        return ()  # the clock is synchronized as soon as this node has applied its log
     now_ms = node.cluster_clock.now_ms()
     payloads = [
         *level_due(node, store),
@@ -82,18 +82,18 @@ def due_payloads(
 
 
 def _parts(pairs: Sequence[tuple[bytes, int]]) -> Iterable[Sequence[tuple[bytes, int]]]:
-    """The keys for one PURGE each."""
+    """Split the expired keys into batches, one for each PURGE."""
     return (pairs[at : at + PURGE_KEYS_MAX] for at in range(0, len(pairs), PURGE_KEYS_MAX))
 
 
 def announcement(store: KeyValueStore, master: MemberId) -> list[bytes]:
-    """The request that announces this master, unless another one is announced before it."""
+    """The command that advertises ``master``, unless another one is advertised first."""
     version = store.system_version(ANNOUNCED_MASTER)
     return [b"SYSTEM", ANNOUNCED_MASTER, b"%d" % version, master.encode()]
 
 
 def purge_request(pairs: Iterable[tuple[bytes, int]]) -> list[bytes]:
-    """The PURGE command for these keys and their deadlines."""
+    """The PURGE command for these keys and their expiries."""
     request = [b"PURGE"]
     for key, deadline in pairs:
         request += (key, b"%d" % deadline)
@@ -101,7 +101,7 @@ def purge_request(pairs: Iterable[tuple[bytes, int]]) -> list[bytes]:
 
 
 def level_due(node: Node, store: KeyValueStore) -> list[bytes]:
-    """A LEVEL entry, if the programs of all members know a higher level than the agreed one."""
+    """A LEVEL entry, if all members support a higher level than the cluster level."""
     if store.agreement.level == PROGRAM.level:
         return []
     lowest = min((PROGRAM, *node.peers.programs()))
@@ -122,7 +122,7 @@ def clock_due(node: Node, store: KeyValueStore) -> list[bytes]:
 
 
 def proofs_due(node: Node, store: KeyValueStore) -> list[bytes]:
-    """The entry from which on members have to prove that they know the secret, once all can do it."""
+    """The entry that makes peer authentication mandatory, once all members have authenticated."""
     if store.agreement.level == 1 or store.system_text(PROOFS_NEEDED):
         return []
     if node.peers.unproved():
@@ -134,7 +134,7 @@ _PROOFS_REQUEST: Final = (b"SYSTEM", PROOFS_NEEDED, b"0", b"yes")
 
 
 def places_due(node: Node, store: KeyValueStore) -> list[bytes]:
-    """The entry that gives a place to each member that has none."""
+    """The entry that assigns a node number to each member that has none."""
     if store.agreement.level < CLIENT_PLACES_LEVEL:
         return []
     places = decode_places(store.system_text(CLIENT_PLACES))
@@ -147,12 +147,12 @@ def places_due(node: Node, store: KeyValueStore) -> list[bytes]:
 
 
 def first_payloads(now_ns: int, *, is_restored: bool, databases: int = DATABASES) -> list[bytes]:
-    """The first entries of a cluster that is founded at this Unix time.
+    """The first entries of a cluster that is bootstrapped at this Unix time.
 
-    Its revisions begin at Unix time in microseconds. No earlier life of the same data can have come
-    that far if the clock is right, and JavaScript still holds such numbers exactly.
+    Its revisions begin at Unix time in microseconds. If the clock is right, no earlier cluster with
+    the same data can have come that far, and JavaScript still holds such numbers exactly.
     """
-    # Stamp 0 leaves a restored state at the time when it was saved.
+    # Timestamp 0 leaves a restored state at the time when it was saved.
     stamp_ms = 0 if is_restored else now_ns // 1_000_000
     level, version, _ = PROGRAM
     payloads = [

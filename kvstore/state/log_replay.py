@@ -1,10 +1,11 @@
-"""Brings a backup forward by the entries of a log that follow on it.
+"""Rolls a backup forward by replaying the log entries that follow it.
 
-A rescue is the last resort of a lone survivor: without a majority a node applies nothing more, because
-it can't know which of its last entries are committed. But each of them may have been answered OK, so a
-rescue applies them all. A restore to a moment (``kvstore/state/point_in_time.py``) ends earlier.
+A backup from a lone survivor is the last resort: without a majority a node applies nothing more,
+because it can't know which of its last entries are committed. But each of them may have been
+acknowledged, so that backup applies them all. Point-in-time recovery
+(``kvstore/state/point_in_time.py``) stops earlier.
 
-The manager does this on its own machine, to a file. The nodes stay as they are.
+The manager does this on its own machine, to a file. The nodes are not changed.
 ``kvstore/state/state_file.py`` reads and writes the file.
 """
 
@@ -23,7 +24,7 @@ from kvstore.state.store import KeyValueStore
 from raft.core.entries import Entry, EntryKind, decode_entries
 from raft.storage.disk import create, sync
 
-# Changes a state. Returns the header for the one that comes of it.
+# Changes a state, and returns the header of the result.
 StateChange = Callable[[StateHeader, KeyValueStore], StateHeader]
 
 
@@ -44,7 +45,7 @@ def apply_log(backup: Path, batches: Iterable[bytes]) -> None:
 
 
 def write_changed(backup: Path | None, to: Path, change: StateChange) -> None:
-    """Write to ``to`` what ``change`` makes of a backup, or of the state before the first entry."""
+    """Apply ``change`` to a backup, or to the empty state, and write the result to ``to``."""
     with (
         TemporaryDirectory(dir=to.parent, prefix=f"{to.name}.") as directory,
         closing(StateDb(Path(directory), fsync=False)) as state,
@@ -64,7 +65,7 @@ def write_changed(backup: Path | None, to: Path, change: StateChange) -> None:
 
 
 def apply_entry(header: StateHeader, store: KeyValueStore, entry: Entry) -> StateHeader:
-    """The header for ``store`` after this entry, which is applied here."""
+    """Apply ``entry`` to ``store``, and return the updated header."""
     if entry.index != store.applied_index + 1 or entry.term < header.applied_term:
         raise ValueError(f"the log has changed at entry {entry.index} while it was read")
     store.parts.apply([entry], partial(_apply, store), restamped)

@@ -1,8 +1,8 @@
 """How much ``--max-memory`` leaves for the data.
 
-``--max-memory`` is about the whole process, as in Redis. The data is counted, and what stands beside
-it at most is added. The size that the system reports would be no help: memory that deletes have
-freed stays with the process, so a node that evicts by it would delete everything.
+As in Redis, ``--max-memory`` covers the whole process. The data is counted, and the maximum
+overhead is added. The resident size would be no help: memory freed by deletes stays with the
+process, so a node that evicted by it would delete everything.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final
 from kvstore import cgroups
 from raft.core.log import WINDOW_BYTES_MAX
 
-# Python, the program, and some tens of connections: measured with 3.11 to 3.13.
+# Python, the server's code, and some tens of connections: measured with 3.11 to 3.13.
 PROCESS_BYTES: Final = 40 << 20
 # The pages that sqlite keeps of the state file. With so many, a page that one save changes in several
 # places is written once: for a million new keys in random order, the index by key takes 30 MB.
@@ -31,12 +31,12 @@ _DATA_SHARE_MIN: Final = 4
 
 
 def cache_bytes(memory_bytes_max: int) -> int:
-    """How much of the state file may be kept in memory, where this is ``--max-memory`` (0: none)."""
+    """The size of sqlite's page cache for this ``--max-memory`` (0: no limit)."""
     return min(CACHE_BYTES_MAX, memory_bytes_max // _CACHE_SHARE or CACHE_BYTES_MAX)
 
 
 def recent_bytes_max(memory_bytes_max: int) -> int:
-    """How much the recent changes may take that a node remembers for watchers."""
+    """The size limit of the recent changes that a node keeps for watchers."""
     return min(RECENT_BYTES_MAX, memory_bytes_max // _RECENT_SHARE or RECENT_BYTES_MAX)
 
 
@@ -51,7 +51,7 @@ def data_bytes_max(memory_bytes_max: int) -> int:
 
 
 def needed_bytes(memory_bytes_max: int) -> int:
-    """What the process may come to.
+    """The most memory that the process may use.
 
     While another node sends its state, the data is there twice. So it may be while the state is
     saved, if clients change all of it meanwhile. The state file may be copied then, with a second
@@ -62,7 +62,7 @@ def needed_bytes(memory_bytes_max: int) -> int:
 
 
 def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
-    """Why this ``--max-memory`` can't be kept on a host with so much memory, for a person."""
+    """Yield warnings if this ``--max-memory`` can't be honored on a host with ``host_bytes``."""
     if not memory_bytes_max:
         return
     if data_bytes_max(memory_bytes_max) == memory_bytes_max:

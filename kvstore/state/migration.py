@@ -1,8 +1,8 @@
-"""The move of all keys to another store, as the log knows it.
+"""The replicated state of a migration of all keys to another store.
 
-One of the cluster's own texts says how far it is. First writes stop, for a time that ends by itself.
-Then either they go on, or the keys are elsewhere from now on. ``KeyValueStore`` looks at it for each entry.
-So it holds at every node, from the same place in the log on, whoever leads.
+A system key records its progress. First writes are paused, until a deadline. Then either they
+resume, or the keys are elsewhere from now on. ``KeyValueStore`` checks it for each entry. So it
+takes effect on every node at the same log index, whichever node leads.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Final, NamedTuple
 from kvstore.errors import KVError, MovedAwayError, NoPrimaryError
 from kvstore.shards import Shard, parse_shards
 
-HANDOVER: Final = b"handover"  # the name of the text
+HANDOVER: Final = b"handover"  # the name of the system key
 
 
 class StoppedError(NoPrimaryError):
-    """There are no writes for a moment. This one was not done, and clients get it only if it goes on."""
+    """Writes are paused for a migration. Not executed; clients see it only if the pause lasts."""
 
     def __init__(self) -> None:
         super().__init__("writes stop for a moment, while all keys move to another store")
 
 
 class Handover(NamedTuple):
-    """What the text says."""
+    """The decoded system key: either a write pause, or the shards that now have the keys."""
 
     ends_ms: int = 0  # in cluster time: until then there are no writes. 0: the keys are elsewhere
     shards: Sequence[Shard] = ()  # that have the keys
@@ -40,7 +40,7 @@ class Handover(NamedTuple):
         return b"%d" % self.ends_ms if self.ends_ms else json.dumps(self.shards).encode()
 
     def has_ended(self, now_ms: int) -> bool:
-        """Whether writes go on by themselves."""
+        """Whether the write pause has timed out."""
         return 0 < self.ends_ms <= now_ms
 
     @property
@@ -50,7 +50,7 @@ class Handover(NamedTuple):
 
     @property
     def refusal(self) -> KVError:
-        """What a client gets for a write, and for a read if it ``is_done``."""
+        """The error for a write, and also for a read if the migration ``is_done``."""
         if not self.is_done:
             return StoppedError()
         return MovedAwayError([(shard.last, str(shard.master)) for shard in self.shards])

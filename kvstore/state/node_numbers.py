@@ -1,10 +1,10 @@
-"""A small number for each member, its *place*, that makes the ids of its clients unique in the cluster.
+"""Node numbers: a small number for each member, which makes client ids unique in the cluster.
 
-One of the cluster's own texts has all places. The primary gives one to each member that has none yet
-(``kvstore/state/internal_entries.py``). ``kvstore/service/client_ids.py`` makes ids of them.
+A system key holds all numbers. The primary assigns one to each member that has none yet
+(``kvstore/state/internal_entries.py``). ``kvstore/service/client_ids.py`` builds ids from them.
 
-Rule: a member keeps its place after it has left, until all others are taken too. By then its last
-clients are long gone, even if it went on for a while because nobody could tell it.
+Rule: a member keeps its number after it has left, until all others are taken too. By then its last
+clients are long gone, even if it ran on for a while without learning of its removal.
 """
 
 from __future__ import annotations
@@ -22,20 +22,19 @@ PLACES: Final = 256
 
 @lru_cache(maxsize=1)  # each new connection asks
 def decode_places(text: bytes | None) -> Mapping[MemberId, int]:
-    """The places by member, those that have left first."""
+    """The node numbers by member, with former members first."""
     places: Mapping[MemberId, int] = parse_json(text or b"{}")
     return places
 
 
 def encode_places(places: Mapping[MemberId, int]) -> bytes:
-    """The inverse of ``decode_places``."""
     return json.dumps(places).encode()
 
 
 def with_newcomers(
     places: Mapping[MemberId, int], members: Set[MemberId]
 ) -> Mapping[MemberId, int]:
-    """These places, and one for each other member. If there are not enough, some members get none."""
+    """Add a number for each member that has none. If they run out, some members get none."""
     newcomers = sorted(members - places.keys())
     if not newcomers:
         return places

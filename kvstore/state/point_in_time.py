@@ -1,10 +1,10 @@
-"""Finds and makes the state of a past moment: a backup, and the log that was kept after it.
+"""Point-in-time recovery: rebuilds a past state from a backup and the archived log.
 
-A moment is in milliseconds of Unix time. Entries of the log have a stamp in cluster time, and the state
-says how far Unix time was ahead of that. The state of a moment has exactly the writes whose stamps are
-not later.
+Points in time are in Unix milliseconds. Log entries have a timestamp in cluster time, and the state
+says how far Unix time was ahead of that. The state at a given time has exactly the writes whose
+timestamps are not later.
 
-The manager uses this on its own machine. Nodes may run meanwhile, and notice nothing.
+The manager uses this on its own machine. Nodes may keep running, and are not affected.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from raft.storage.log_archive import (
 )
 from raft.storage.wal_format import DataDirError, decode_identity
 
-# A deletion is worth a word if it took at least this share of all keys, and so many.
+# A deletion is reported if it removed at least this share of all keys, and this many.
 _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
 HAND_MADE_SHOWN: Final = 3
@@ -46,7 +46,7 @@ _NOT_OF_CLIENTS: Final = {*INTERNAL, b"SESSION"}
 
 
 class Base(NamedTuple):
-    """A state with which a restore can begin."""
+    """A state from which a restore can start."""
 
     applied_index: int  # of its last entry
     unix_ms: int  # when that was written
@@ -54,32 +54,32 @@ class Base(NamedTuple):
 
     @classmethod
     def of(cls, path: Path, header: StateHeader) -> Base:
-        """A backup with this header."""
+        """The base for the backup at ``path`` with this header."""
         unix_ms = header.last_stamp_ms + header.agreement.clock_offset_ms
         return cls(header.applied_index, unix_ms, path)
 
     def load(self) -> tuple[StateHeader, KeyValueStore]:
-        """The state in memory. Raises StateDbError or OSError."""
+        """Load the state into memory. Raises StateDbError or OSError."""
         return load_copy(self.path) if self.path else (StateHeader(), KeyValueStore())
 
 
 class Span(NamedTuple):
-    """Moments to which one can go back, the first and the last."""
+    """A range of restorable times, both ends included."""
 
     begin_ms: int
     end_ms: int
 
 
 class GapError(Exception):
-    """Writes before the moment that is wanted are missing, or may be. The text says what to do."""
+    """Writes before the target time are missing, or may be. The message says what to do."""
 
 
 class UnconfirmedError(GapError):
-    """The logs at hand are a minority's, and can't tell which writes were committed."""
+    """The available logs are a minority's, and can't show which writes were committed."""
 
 
 class PastWrite(NamedTuple):
-    """A write that a person may look for."""
+    """A logged write, summarized for an operator who is choosing a restore time."""
 
     unix_ms: int
     commands: str
@@ -88,12 +88,12 @@ class PastWrite(NamedTuple):
 
 
 class Past(NamedTuple):
-    """What is known of the past of one cluster."""
+    """The logs and backups that were found for one cluster."""
 
     cluster_id: str
     logs: Sequence[MemberLog]  # the best first
     bases: Sequence[Base]  # the oldest first
-    end_ms: int  # the last moment for which the end of the log stands
+    end_ms: int  # the latest time that the end of the log covers
     members: Collection[MemberId]  # that have these logs
     committed_index: int  # what the best log has up to there was committed for sure
     saved: StateHeader  # of the state that the member with the best log has saved
@@ -110,7 +110,7 @@ class Past(NamedTuple):
         return Membership.decode(self.saved.membership) if self.saved.membership else Membership()
 
     def needs_confirmation(self, unix_ms: int) -> bool:
-        """Whether only the running cluster can tell which writes up to this moment were committed."""
+        """Whether only the running cluster can tell which writes up to this time were committed."""
         saved_ms = self.saved.last_stamp_ms + self.saved.agreement.clock_offset_ms
         return saved_ms <= unix_ms and not self.last_membership().has_quorum(self.members)
 
@@ -119,7 +119,7 @@ class Past(NamedTuple):
         return index <= self.committed_index or term_at(self.logs, index) == term
 
     def spans(self) -> list[Span]:
-        """What is covered. Raises OSError."""
+        """The time ranges that can be restored. Raises OSError."""
         spans: list[Span] = []
         reached = -1
         last_index = self.logs[0].last[1]
@@ -136,24 +136,24 @@ class Past(NamedTuple):
         return spans
 
     def base_of(self, unix_ms: int) -> Base | None:
-        """With what a restore to this moment begins; None if it is not covered."""
+        """The base from which a restore to this time starts; None if the time is not covered."""
         if not any(begin <= unix_ms <= end for begin, end in self.spans()):
             return None
         return [base for base in self.bases if base.unix_ms <= unix_ms][-1]
 
 
 class Replay:
-    """Brings a base forward to a moment. Tells what it has met on its way."""
+    """Replays the log on a base up to a target time, and records notable writes on the way."""
 
     def __init__(
         self, past: Past, base: Base, unix_ms: int, progress: Callable[[int], object]
     ) -> None:
-        """``progress`` is called with the moment that is reached, now and then."""
+        """``progress`` is called periodically with the time reached."""
         self._past, self._base, self._unix_ms = past, base, unix_ms
         self._progress = progress
-        self.largest: PastWrite | None = None  # the latest large deletion that the state has
-        self.next: PastWrite | None = None  # the first write that it has no more
-        self.certain_ms = 0  # the latest moment met that needs no confirmation; 0: none
+        self.largest: PastWrite | None = None  # that the restored state includes
+        self.next: PastWrite | None = None
+        self.certain_ms = 0  # the latest time seen that needs no confirmation; 0: none
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
         """Apply the log to the base. Raises GapError, ValueError, NewerProgramNeededError, OSError."""
@@ -207,13 +207,13 @@ class Replay:
 
 
 def _moment_of(entry: Entry, store: KeyValueStore) -> int:
-    """When this entry was written, which is the next one of ``store``."""
+    """The Unix time of ``entry``, which must be the next one for ``store``."""
     stamp_ms = stamp_of(entry.data) if entry.kind is EntryKind.COMMAND else 0
     return max(stamp_ms, store.last_stamp_ms) + store.agreement.clock_offset_ms
 
 
 def _commands_of(entry: Entry) -> str:
-    """The names of what clients have written with it; "" if that is nothing."""
+    """The names of the client commands in ``entry``; "" if it has none."""
     if entry.kind is not EntryKind.COMMAND:
         return ""
     names: dict[bytes, None] = {}
@@ -229,7 +229,7 @@ def _commands_of(entry: Entry) -> str:
     return ", ".join(name.decode() for name in names if name not in _NOT_OF_CLIENTS)
 
 
-# ---- Finding it ----------------------------------------------------------------------------------
+# ---- Finding logs and backups----------------------------------------------------------------------
 
 
 def _files(places: Iterable[Path], pattern: str) -> Iterator[Path]:
@@ -246,9 +246,9 @@ def _files(places: Iterable[Path], pattern: str) -> Iterator[Path]:
 def find_pasts(
     places: Sequence[Path], now_ms: int, complain: Callable[[str], object]
 ) -> list[Past]:
-    """The pasts of all clusters that have left data of nodes in these directories, the oldest first.
+    """The histories of all clusters with node data in these directories, oldest first.
 
-    ``complain`` is told what can't be used.
+    ``warn`` is called for each directory that can't be used.
     """
     members: defaultdict[str, dict[MemberId, MemberLog]] = defaultdict(dict)
     written_ms: defaultdict[str, int] = defaultdict(int)
@@ -336,14 +336,14 @@ def _owner(header: StateHeader, members: Mapping[str, Mapping[MemberId, MemberLo
 
 
 class HandMade(NamedTuple):
-    """The backups that people have made, under any name."""
+    """The backups that were made manually, under any name."""
 
     headers: Mapping[Path, StateHeader]
     damaged: Sequence[Path]  # and those that can't be read
 
 
 def hand_made(places: Sequence[Path]) -> HandMade:
-    """Those in these directories, and in those up to two levels below."""
+    """Find the manual backups in these directories, and up to two levels below."""
     of_nodes = {path.parent for path in _files(places, "identity.json")}
     headers: dict[Path, StateHeader] = {}
     damaged: list[Path] = []
@@ -372,7 +372,7 @@ def _is_part_of(header: StateHeader, logs: Sequence[MemberLog]) -> bool:
 
 
 def last_backups(places: Sequence[Path], unix_ms: int) -> list[Path]:
-    """The last backup of each cluster before a moment: the scheduled ones by their names alone."""
+    """The last backups before ``unix_ms``. Scheduled ones are chosen by their names alone."""
     moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
     end = f"kv-{moment:%Y%m%dT%H%M%SZ}"
     found = sorted(_files(places, _SCHEDULED), key=lambda path: path.name)

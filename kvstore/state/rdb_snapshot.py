@@ -1,14 +1,14 @@
-"""Writes a saved state as a file of Redis, for replicas of other makers.
+"""Converts a saved state to an RDB file, for the full sync of Redis replicas.
 
-A process of its own does it, with low priority: the node goes on meanwhile. It reads the rows one after
-the other, and holds no more than one value at a time.
+A separate low-priority process does it, while the node keeps serving. It streams the rows, and
+holds no more than one value at a time.
 
-    header | libraries of functions | for each database its number, and for each key: expiry, type, key,
+    header | function libraries | for each database its number, and for each key: expiry, type, key,
     value | end, no checksum
 
-Redis 7.0 reads the file, and so does all that came later, unless a field of a hash expires. Then the
-``Dialect`` decides: the file is one for Redis 7.4 or Valkey 9, or it has the expiry in auxiliary fields that
-only this store reads (``kvstore/client/rdb_file.py``).
+Redis 7.0 and later read the file, unless a hash field has an expiry. Then the ``Dialect`` decides:
+the file is for Redis 7.4 or Valkey 9, or it has the expiry in auxiliary fields that only this store
+reads (``kvstore/client/rdb_file.py``).
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ from kvstore.state.store import LIBRARIES
 
 _NO_CHECKSUM: Final = bytes(8)
 _NICENESS: Final = 10
-_LOOK_S: Final = 1.0  # how often the process looks whether its node still runs
+_LOOK_S: Final = 1.0  # how often the process checks whether its node still runs
 _BUFFER_BYTES: Final = 1 << 20
 _ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 class Dialect(StrEnum):
-    """Who has to be able to read a file. They differ only in the expiry of hash fields."""
+    """The RDB variant to write. They differ only in the expiry of hash fields."""
 
     REDIS_7_0 = "redis-7.0"  # has it in auxiliary fields, which Redis and Valkey skip
     REDIS_7_4 = "redis-7.4"
@@ -70,10 +70,11 @@ _EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: MAGIC + b"012", Dialect.VALKEY_9: b
 def start(
     snapshot: SnapshotReader, path: Path, dialect: Dialect = Dialect.REDIS_7_0
 ) -> subprocess.Popen[bytes]:
-    """Begin to write the keys of a saved state to ``path``.
+    """Start a process that writes the keys of a saved state to ``path``.
 
-    The file is there when the process has ended with 0. Else stderr says why. Meanwhile there are two files
-    beside it: a copy of the state, and what is written. The snapshot may be closed at once. Raises OSError.
+    The file exists once the process has exited with 0; otherwise stderr says why. Meanwhile there
+    are two files beside it: a copy of the state, and the partial output. The snapshot may be closed
+    at once. Raises OSError.
     """
     about = str(path.absolute()), str(os.getpid()), dialect
     return subprocess.Popen(
@@ -95,7 +96,7 @@ def write_file(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0
         saved = _Saved(connection, state, dialect)
         file.write(_PLAIN_HEADER)
         databases = state_schema.key_rows(connection)
-        for name, _, _, text in databases.get(SYSTEM_ROWS, ()):  # the cluster's own texts
+        for name, _, _, text in databases.get(SYSTEM_ROWS, ()):  # the system keys
             if name == LIBRARIES:
                 assert isinstance(text, bytes)
                 file.write(rdb_records(decode_libraries(text)))
@@ -111,7 +112,7 @@ def write_file(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0
 
 
 class _Saved:
-    """What the rows of a database mean, at the time of the last entry that is in it."""
+    """Encodes a saved state's rows as RDB records, as of its last entry's time."""
 
     def __init__(self, connection: sqlite3.Connection, path: Path, dialect: Dialect) -> None:
         self.has_field_expiry = False  # in one of the records so far
@@ -128,7 +129,7 @@ class _Saved:
         return Keyspace(self._moment, number, Databases(self._new_database), Blocks(BLOCK_ROWS))
 
     def record(self, row: KeyRow) -> Sequence[bytes | memoryview]:
-        """A key in parts, as it stands in the file; nothing if it has expired."""
+        """The RDB record of a key, as a list of buffers; empty if the key has expired."""
         key, _, number, value = row
         expiry, deadline = b"", Deadline(number)
         if deadline:
@@ -170,11 +171,11 @@ def _copy(source: int, path: Path) -> None:
 
 
 def _end_with(parent: int) -> None:
-    """End soon after the node that has started this process, which may be killed."""
+    """Exit soon after the node that started this process, which may be killed."""
 
     def look(*_: object) -> None:
         if os.getppid() != parent:
-            sys.exit("the node has ended")
+            sys.exit("the node has exited")
 
     signal.signal(signal.SIGALRM, look)
     signal.setitimer(signal.ITIMER_REAL, _LOOK_S, _LOOK_S)
@@ -196,7 +197,9 @@ def main() -> None:
     except (OSError, state_schema.StateDbError) as error:
         sys.exit(f"the state was not written for replicas: {error}")
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)  # while Python ends, the signal would kill it
+        signal.setitimer(
+            signal.ITIMER_REAL, 0
+        )  # during interpreter shutdown, the signal would kill it
         state.unlink(missing_ok=True)
         partial.unlink(missing_ok=True)
 

@@ -1,10 +1,10 @@
-"""The commands that replicas of other makers follow, as one stream of bytes.
+"""The replication stream and backlog for Redis replicas.
 
-Rule 1: the stream follows from the log alone. So all nodes have the same bytes at the same offsets, and a
-replica goes on at any of them.
-Rule 2: its position is saved with the state, so that a node which starts again counts on rightly. The
-last bytes before it are saved too, for replicas that were a little behind.
-Rule 3: at each heartbeat the nodes compare their streams. One that differs must not be followed.
+Rule 1: the stream is derived from the log alone. So all nodes have the same bytes at the same
+offsets, and a replica can resume at any of them.
+Rule 2: its offset is saved with the state, so that a restarted node continues counting correctly.
+The last bytes are saved too, for replicas that were slightly behind.
+Rule 3: at each heartbeat the nodes compare their streams. One that differs must not be served.
 
 ``kvstore/feeds/psync/stream_writer.py`` writes it. Threads that serve replicas read it.
 """
@@ -17,13 +17,13 @@ from bisect import bisect_right
 from typing import Final, NamedTuple
 from zlib import crc32
 
-# The name of the cluster's own text that says whether there is a stream: its id, and from the first
-# heartbeat on the offset and the checksum of the one before.
+# The system key that says whether there is a stream: its id and, from the first heartbeat on, the
+# offset and checksum at the previous one.
 REPLICA_STREAM: Final = b"replica stream"
 
 PING: Final = b"*1\r\n$4\r\nPING\r\n"
 BLOCK_BYTES: Final = 64 * 1024
-# What is kept for replicas that come back, and for those that are attached. The second is Redis' limit.
+# The backlog for replicas that reconnect, and the limit for attached ones. The second is Redis'.
 KEPT_BYTES_MAX: Final = 64 * 1024 * 1024
 AWAITED_BYTES_MAX: Final = 256 * 1024 * 1024
 SAVED_BYTES_MAX: Final = 1024 * 1024
@@ -33,7 +33,7 @@ _AWAITED_SHARE: Final = 4
 
 
 class StreamMark(NamedTuple):
-    """How far a stream had come, and the CRC-32 of all its bytes until there."""
+    """An offset in the stream, and the CRC-32 of all bytes before it."""
 
     offset: int = 0
     checksum: int = 0
@@ -49,7 +49,7 @@ class SavedStream(NamedTuple):
 
 
 class ReplicaStream:
-    """The stream since its id was chosen. It keeps the newest part."""
+    """One replication stream, identified by its id, with a backlog of its newest bytes."""
 
     def __init__(self, stream_id: bytes) -> None:
         self.id = stream_id
@@ -59,12 +59,12 @@ class ReplicaStream:
         # Guards all that follows. Held for work in memory only.
         self._lock = threading.Lock()
         self._end = self._beat = StreamMark()
-        # Blocks, where each begins, and the parts of the one that is still open.
+        # The closed blocks, the offset of each, and the data of the block that is still open.
         self._blocks: list[bytes] = []
         self._starts: list[int] = []
         self._open: list[bytes] = []
         self._open_start = 0
-        self._awaited: dict[object, int] = {}  # the offsets that replicas have yet to get
+        self._awaited: dict[object, int] = {}  # the next offset that each attached replica needs
 
     @classmethod
     def load(cls, saved: SavedStream) -> ReplicaStream:
@@ -78,31 +78,31 @@ class ReplicaStream:
         return stream
 
     def save(self) -> SavedStream:
-        """It as it is now."""
+        """The stream's current position and tail, to be saved with the state."""
         with self._lock:
             start = max(self._end.offset - SAVED_BYTES_MAX, self._first)
             return SavedStream(self.id, self._end, self._beat, self._read(start, SAVED_BYTES_MAX))
 
     def keep_within(self, memory_bytes_max: int) -> None:
-        """Keep less if this node may take little memory; 0: there is no limit."""
+        """Shrink the backlog to fit this ``--max-memory``; 0: no limit."""
         limit = memory_bytes_max or sys.maxsize
         self.kept_bytes_max = min(KEPT_BYTES_MAX, limit // _KEPT_SHARE)
         self._awaited_bytes_max = min(AWAITED_BYTES_MAX, limit // _AWAITED_SHARE)
 
     @property
     def offset(self) -> int:
-        """How many bytes it has had."""
+        """The total number of bytes ever appended."""
         return self._end.offset
 
     @property
     def kept_bytes(self) -> int:
-        """How much it has kept: a replica that lacks no more can go on."""
+        """The size of the backlog: a replica that lacks no more than this can resume."""
         with self._lock:
             return self._end.offset - self._first
 
     @property
     def last_beat(self) -> StreamMark:
-        """How far it had come before the last heartbeat. Each has another object."""
+        """The mark just before the last heartbeat. A new object for each heartbeat."""
         return self._beat
 
     # ---- The thread that applies entries ----
@@ -117,7 +117,7 @@ class ReplicaStream:
                 self._close_block()
 
     def beat(self, mark: StreamMark | None) -> None:
-        """Add a heartbeat. ``mark`` is that of the last one, as the node has it that proposed this."""
+        """Append a PING. ``mark`` is the proposing node's mark of the last one, to compare with."""
         self.has_fault |= mark is not None and mark != self._beat
         self._beat = self._end
         self.append(PING)
@@ -137,7 +137,7 @@ class ReplicaStream:
     # ---- Threads that serve replicas ----
 
     def await_from(self, whose: object, offset: int | None) -> None:
-        """This one has yet to get what begins here; None: it wants nothing any more."""
+        """Retain the stream from ``offset`` on for ``replica``; None releases it."""
         with self._lock:
             if offset is None:
                 self._awaited.pop(whose, None)
@@ -145,12 +145,12 @@ class ReplicaStream:
                 self._awaited[whose] = offset
 
     def has(self, offset: int) -> bool:
-        """Whether a replica that has got so many bytes can go on here."""
+        """Whether the backlog covers ``offset``."""
         with self._lock:
             return self._first <= offset <= self._end.offset
 
     def read(self, offset: int, bytes_max: int) -> bytes | None:
-        """Some bytes from here on, b"" at the end; None if they are not there any more."""
+        """Read from ``offset``; b"" at the end, None if that has left the backlog."""
         with self._lock:
             if not self._first <= offset <= self._end.offset:
                 return None

@@ -1,22 +1,22 @@
-"""Client sessions: a write sent twice is done once.
+"""Client sessions, which make retried writes execute exactly once.
 
 A client opens a session and gives each write a *serial*: 1, 2, 3... After a lost connection it
-sends the same write under the same serial again, to whichever node leads by then. The log may so
-hold a write twice. The second one is not done: its answer is the first one's.
+resends the write under the same serial, to whichever node leads by then. So the log may hold a
+write twice. The second is not executed: it gets the cached answer of the first.
 
-Rule 1: the sessions are part of the replicated state. They depend on the log alone: on its order,
-and on the stamps of its entries. No clock of a node takes part.
+Rule 1: the sessions are part of the replicated state. They depend only on the log: its order, and
+its timestamps. No node's clock is involved.
 Rule 2: an answer is kept until the client says that it has it. Each write names the first serial
 whose answer is still missing (``first_unanswered``), and every serial before that is refused.
-Rule 3: a write that comes again changes nothing.
-Rule 4: a session that is not in the record is an error. If it were opened anew, its old writes
-could be done again.
+Rule 3: a duplicate write changes nothing.
+Rule 4: an unknown session is an error. If it were reopened, its old writes could be executed again.
 Rule 5: everything is bounded: sessions, their bytes, and the answers that each may leave unread.
 Rule 6: the id of a session is random, and another command under a used serial is an error. With ids
 that are unique in one cluster or one process only, two clients could become one: after a restore,
 or after a fork.
 
-Source: thesis 6.3. ``kvstore/state/store.py`` calls this while it applies an entry, under the store lock.
+Source: thesis 6.3. ``kvstore/state/store.py`` calls this while it applies an entry, under the store
+lock.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ from kvstore.protocol.replies import (
 from kvstore.protocol.resp import ReplyParser, encode_reply
 from kvstore.state.entry_payload import Once
 
-# Time since the last new write, after which a session ends. Its client then opens another one.
+# A session expires this long after its last new write. Its client then opens another one.
 SESSION_TTL_MS: Final = 3_600_000
-# Over either limit, the session that was not used for longest ends.
+# Over either limit, the least recently used session is closed.
 SESSIONS_MAX: Final = 10_000
 SESSIONS_BYTES_MAX: Final = 64 * 1024 * 1024
 # In one session: how far a serial may be ahead of the first unanswered one, and how many bytes of
@@ -62,25 +62,25 @@ SESSION_OVERHEAD_BYTES: Final = 440
 ANSWER_OVERHEAD_BYTES: Final = 90
 
 _NEVER_MS: Final = 2**63
-# An answer is kept as one piece of bytes: session, serial, the first unanswered serial from then
-# on, place in the log and stamp of the write; from level 4 on also its revision and the
-# digest of the command; then the reply in RESP3, or nothing if it is too large to keep. The CRC of
-# these bytes is the answer's part of the state's hash. It finds what a bug or a bad disk does, in a
-# quarter of the time that a cryptographic hash takes, and every write in a session needs one.
+# An answer is kept as one byte string: session, serial, the first unanswered serial from then on,
+# log position and timestamp of the write; from level 4 on also its revision and the digest of the
+# command; then the reply in RESP3, or nothing if it is too large to keep. The CRC of these bytes is
+# the answer's share of the state hash. It detects bugs and bad disks in a quarter of the time of a
+# cryptographic hash, and every write in a session needs one.
 _ANSWER_HEADER = struct.Struct(">QQQQQ")
-_WHAT_WAS_DONE = struct.Struct(">QI")  # revision, digest
+_WHAT_WAS_DONE = struct.Struct(">QI")
 _pack_answer = _ANSWER_HEADER.pack
 _pack_what_was_done = _WHAT_WAS_DONE.pack
 _pack_session = struct.Struct(">QQ").pack
-# A session as a row: the stamp of the entry that opened it, from level 4 on also its place, and
-# then the answers in their order, each after its length.
+# A session as a row: the timestamp of the entry that opened it, from level 4 on also its log
+# position, and then the answers in order, each after its length.
 _OPENED = struct.Struct(">Q")
 _OPENED_AT = struct.Struct(">QQ")
 _LENGTH = struct.Struct(">I")
 
 
 class ClientSession:
-    """One client's writes that were done, with their answers.
+    """One client's session: the cached answers to its executed writes.
 
     Invariant: the last of ``answers`` has set ``used_ms`` and ``first_unanswered``. No answer
     belongs to a serial before ``first_unanswered``.
@@ -96,12 +96,12 @@ class ClientSession:
         self, session_id: int, opened_place: int, opened_ms: int, *, keeps_digests: bool
     ) -> None:
         self.id = session_id
-        # Not at level 1: there the id is the place where the session was opened.
+        # Not at level 1: there the id is the log position at which the session was opened.
         self.keeps_digests = keeps_digests
         self.hash = crc32(_pack_session(session_id, opened_ms))
         self.opened_place = opened_place  # in the log: it grows with each command
         self.opened_ms = opened_ms
-        self.used_ms = opened_ms  # stamp of the last answer
+        self.used_ms = opened_ms  # timestamp of the last answer
         self.first_unanswered = 1
         self.last_serial = 0  # the highest one that was done
         self.answers: dict[int, bytes] = {}  # by serial, in the order of the log
@@ -135,7 +135,7 @@ class ClientSession:
         return session
 
     def to_row(self) -> bytes:
-        """Everything but the id."""
+        """Serialize everything but the id."""
         if self.keeps_digests:
             parts = [_OPENED_AT.pack(self.opened_ms, self.opened_place)]
         else:
@@ -146,7 +146,7 @@ class ClientSession:
 
     @property
     def used_place(self) -> int:
-        """The place in the log of the write that used the session last."""
+        """The log position of the session's last write."""
         if not self.answers:
             return self.opened_place
         place: int = _ANSWER_HEADER.unpack_from(next(reversed(self.answers.values())))[3]
@@ -206,9 +206,10 @@ class ClientSession:
 
 
 def _in_plain_lists(reply: Reply) -> Reply:
-    """A reply that comes back out of RESP3 in the lists that RESP2 has, as the client library asks in it.
+    """Convert pairs and maps to RESP2's lists, so that a reply cached in RESP3 decodes as those.
 
-    There pairs are one flat list, and what a command answers by key is a list of pairs.
+    The client library speaks RESP2, where pairs are one flat list, and a reply by key is a list of
+    pairs.
     """
     if isinstance(reply, Pairs):
         return reply.flat()
@@ -218,14 +219,14 @@ def _in_plain_lists(reply: Reply) -> Reply:
 
 
 class ClientSessions:
-    """All sessions, the one that was used last at the end."""
+    """The session table, in order of last use."""
 
     def __init__(self) -> None:
         self.keep_digests = False  # from level 4 on; changes only while there are no sessions
         self.keep_long_lists = True  # up to level 5, when only transactions answered with lists
         self.hash = 0  # the sum of all sessions' hashes, which is part of the state's hash
         self.memory_bytes = 0
-        self.expires_ms = _NEVER_MS  # no session expires before this stamp
+        self.expires_ms = _NEVER_MS  # no session expires before this timestamp
         self.changes: Changes[int] = Changes(Table.SESSION)
         self._sessions: OrderedDict[int, ClientSession] = OrderedDict()
 
@@ -236,7 +237,7 @@ class ClientSessions:
         return iter(self._sessions)
 
     def open(self, session_id: int, place: int, now_ms: int) -> None:
-        """Open a session for the command at this place in the log. Raises BusyError if the id is taken."""
+        """Open a session at this log position. Raises BusyError if the id is taken."""
         if session_id in self._sessions:
             raise BusyError("the id of the session is taken; try again")
         if not self._sessions:
@@ -273,7 +274,7 @@ class ClientSessions:
         self.expires_ms = _NEVER_MS
 
     def first_answer(self, once: Once, argv: Argv) -> RepeatedReply | None:
-        """The answer to this write if it was done before; None: do it now, then ``keep_answer``.
+        """The cached answer if this write is a duplicate; None: execute it, then ``cache_answer``.
 
         Raises NoSessionError, AnswerForgottenError, SerialReusedError or BusyError: do not do it.
         """
@@ -286,7 +287,7 @@ class ClientSessions:
     def keep_answer(
         self, once: Once, argv: Argv, reply: Reply, *, place: int, revision: int, now_ms: int
     ) -> None:
-        """Remember the reply to a write that was just done at this place in the log."""
+        """Cache the reply to a write that was just executed at this log position."""
         session_id, serial, first_unanswered = once
         session = self._sessions[session_id]
         self.changes.touch(session_id)
@@ -302,7 +303,7 @@ class ClientSessions:
         answer = _pack_answer(session_id, serial, first_unanswered, place, now_ms)
         if session.keeps_digests:
             answer += _pack_what_was_done(revision, _digest(argv))
-        if reply is OK:  # as most often
+        if reply is OK:  # the common case
             answer += encode_reply(reply)
         elif not isinstance(reply, bytes | Pieces if self.keep_long_lists else bytes | list) or (
             session.answers_bytes + reply_size_bytes(reply) <= ANSWERS_BYTES_MAX
@@ -342,7 +343,7 @@ class ClientSessions:
         return self.changes.begin_flush(self.row)
 
     def load(self, rows: Iterable[SessionRow]) -> None:
-        """Fill an empty record with what ``row`` gave.
+        """Fill an empty table with the rows that ``row`` returned.
 
         Raises ValueError or struct.error for other bytes.
         """
@@ -355,13 +356,13 @@ class ClientSessions:
             self.expires_ms = self._oldest().used_ms + SESSION_TTL_MS
 
     def recompute_hash(self) -> int:
-        """``hash`` from the answers themselves, for audits."""
+        """Recompute ``hash`` from the answers themselves, to verify it."""
         sessions = self._sessions.values()
         return sum(s.hash + sum(map(crc32, s.answers.values())) for s in sessions)
 
 
 def _digest(argv: Argv) -> int:
-    """A number that tells commands apart. The lengths make ``a bc`` differ from ``ab c``."""
+    """A checksum of a command. The lengths make ``a bc`` differ from ``ab c``."""
     digest = crc32(argv[0].upper(), len(argv))  # the name may come in any case
     for arg in argv[1:]:
         digest = crc32(arg, digest + len(arg) & 0xFFFFFFFF)

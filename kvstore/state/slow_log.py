@@ -1,7 +1,8 @@
 """The slow log: commands that kept the store busy.
 
-Where the log of the cluster holds a client's command within another one, only the client's is shown. Every node
-does the writes of that log, and notes the slow ones: ``kvstore/handlers/diagnostic_commands.py`` shows each once.
+Where a log entry wraps a client's command in another one, only the client's is shown. Every node
+executes the log's writes and records the slow ones; ``kvstore/handlers/diagnostic_commands.py``
+shows each once.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ from kvstore.commands.registry import acting
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import Write
 
-SLOW_WORDS_MAX: Final = 32  # of a command in the slow log; the last one then tells of the others
+SLOW_WORDS_MAX: Final = 32  # of a command in the slow log; the last one then counts the rest
 SLOW_WORD_BYTES_MAX: Final = 128
-# Whose a write was is known when it is answered, soon after it was applied.
+# A write's client is known only when it is answered, soon after it was applied.
 UNCLAIMED_MAX: Final = 32
 UNCLAIMED_ENTRIES_MAX: Final = 100
 
-# These are noted in another way: transactions by their commands, and the third one as WATCH.
+# These are recorded elsewhere: transactions by their commands, and the third one as WATCH.
 _NOTED_ELSEWHERE: Final = frozenset((b"EXEC", b"ANSWER", b"VERSION"))
-# How many words others may see. Behind them are hashes of passwords, or what only nodes can read.
+# How many args may be shown. The rest are password hashes, or data that only nodes can read.
 _SHOWN_WORDS: Final = {b"SYSTEM": 3, b"JOB": 2, b"CALLED": 2, b"UNREAD": 2}
 
 
@@ -34,9 +35,9 @@ _SHOWN_WORDS: Final = {b"SYSTEM": 3, b"JOB": 2, b"CALLED": 2, b"UNREAD": 2}
 class SlowCommand:
     """An entry of the slow log."""
 
-    id: int  # its moment in microseconds: so it is the only one in the cluster, and the newest is the highest
+    id: int  # its time in microseconds: so it is unique in the cluster, and the newest is the highest
     duration_us: int
-    index: int  # in the log of the cluster, so that other nodes may have noted it too; 0: nowhere
+    index: int  # in the Raft log, so that other nodes may have recorded it too; 0: not in the log
     address: str  # of the client; "" if nobody knows that, or not yet
     client_name: bytes
     words: Sequence[bytes]
@@ -46,13 +47,13 @@ class SlowCommand:
         return self.id // 1_000_000
 
     def encode(self) -> Argv:
-        """As words, for other nodes."""
+        """Encode as a list of arguments, for other nodes."""
         numbers = (b"%d" % each for each in (self.id, self.duration_us, self.index))
         return [*numbers, self.address.encode(), self.client_name, *self.words]
 
     @classmethod
     def decode(cls, argv: Argv) -> SlowCommand:
-        """The inverse."""
+        """The inverse of ``encode``."""
         number, duration_us, index, address, client_name, *words = argv
         return cls(int(number), int(duration_us), int(index), address.decode(), client_name, words)
 
@@ -61,7 +62,7 @@ class SlowLog:
     """The last commands that kept the store busy for long. Waiting for others does not count."""
 
     clock = staticmethod(time.monotonic)
-    busy_clock = staticmethod(time.thread_time)  # stands still while the thread waits
+    busy_clock = staticmethod(time.thread_time)  # does not advance while the thread waits
 
     def __init__(self) -> None:
         self.entries: deque[SlowCommand] = deque(maxlen=128)  # the newest last
@@ -72,7 +73,7 @@ class SlowLog:
         self._last_id = 0
 
     def resize(self, entries_max: int) -> None:
-        """Keep this many of them."""
+        """Set the maximum number of entries."""
         self.entries = deque(self.entries, entries_max)
 
     def note(
@@ -84,9 +85,9 @@ class SlowLog:
         *,
         index: int = 0,
     ) -> None:
-        """Add these commands, which took long together: as one entry, of the first one.
+        """Record commands that were slow together, as one entry for the first of them.
 
-        ``index`` is that of the entry that brought them, if they come from the log of the cluster.
+        ``index`` is that of their log entry, if they come from the Raft log.
         """
         first = run[0][2:] if run[0][0] == b"DELIVER" else run[0]
         if first[0] in _NOTED_ELSEWHERE:
@@ -105,9 +106,9 @@ class SlowLog:
                 self.unclaimed.append(entry)
 
     def claim(self, last_index: int, done: Iterable[tuple[Iterable[Argv], str, bytes]]) -> None:
-        """The log has brought these commands, up to this entry: some may be here without their clients.
+        """Fill in the client of recent slow writes, up to the log entry ``last_index``.
 
-        Each time there are the commands of one client, its address and its name.
+        Each item of ``done`` has one client's commands, its address and its name.
         """
         with self._lock:
             while self.unclaimed and self.unclaimed[0].index <= last_index - UNCLAIMED_ENTRIES_MAX:
@@ -127,7 +128,7 @@ class SlowLog:
     def note_transaction(
         self, writes: Iterable[Write], times_s: Sequence[float], index: int = 0
     ) -> None:
-        """Add the slow ones of these. ``times_s`` has when the first one began, and when each was done."""
+        """Record the slow ones of ``writes``. ``times_s`` has the start time, then each end time."""
         if times_s[-1] - times_s[0] >= self.slower_than_s:
             for (_, argv), (began_s, ended_s) in zip(writes, pairwise(times_s), strict=True):
                 if ended_s - began_s >= self.slower_than_s:

@@ -1,8 +1,8 @@
-"""A saved state as a stream of bytes. Other nodes get it, and backups are made of it.
+"""Snapshots: a saved state as a byte stream, for other nodes and for backups.
 
-It is a copy of the database with a seal behind it:
+A snapshot is a copy of the database, followed by a trailer:
 
-    seal            magic, format version, bytes of the database (big-endian), their BLAKE2b
+    trailer         magic, format version, bytes of the database (big-endian), their BLAKE2b
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from kvstore.state.state_schema import StateDbError, StateHeader, UnknownStateVe
 from kvstore.state.store import KeyValueStore
 
 _COPY_BYTES: Final = 1 << 20
-# A whole state is synced in such pieces. Clients wait for the log, whose syncs come in between: with
-# pieces of 256 KiB they take twice as long, with 1 MiB four times.
+# A snapshot is synced in chunks of this size. Clients wait for the log, whose syncs come in
+# between: with chunks of 256 KiB they take twice as long, with 1 MiB four times.
 _SYNC_BYTES: Final = 64 << 10
 
 
@@ -47,7 +47,7 @@ def _digest(fd: int, size_bytes: int) -> bytes:
 
 
 def _check_seal(fd: int, path: Path) -> int:
-    """The size of the database in a snapshot. Raises StateDbError if the seal is wrong."""
+    """Verify a snapshot's trailer, and return the size of its database. Raises StateDbError."""
     size_bytes = os.fstat(fd).st_size - _SEAL.size
     if size_bytes < 0:
         raise StateDbError(path, _NO_STATE, state_schema.TAKE_ANOTHER)
@@ -62,7 +62,7 @@ def _check_seal(fd: int, path: Path) -> int:
 
 
 def load_copy(path: Path) -> tuple[StateHeader, KeyValueStore]:
-    """The state in a database that no node uses yet. The file stays as it is."""
+    """Load the state from a database that no node uses. The file is not changed."""
     with (
         state_schema.sqlite_errors_told(path, state_schema.TAKE_ANOTHER),
         closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
@@ -71,7 +71,7 @@ def load_copy(path: Path) -> tuple[StateHeader, KeyValueStore]:
 
 
 def read_header(path: Path) -> StateHeader:
-    """The header of a database that no node uses yet, without a look at the rest."""
+    """Read only the header of a database that no node uses."""
     with (
         state_schema.sqlite_errors_told(path, state_schema.TAKE_ANOTHER),
         closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
@@ -110,7 +110,7 @@ class SnapshotReader:
     """A saved state as bytes, which no later save changes. Any thread may read it."""
 
     def __init__(self, header: StateHeader, fd: int) -> None:
-        """Takes over ``fd``, an open database without a seal."""
+        """Takes ownership of ``fd``, an open database, and appends the trailer to it."""
         self.header = header
         self.index = header.applied_index
         # Guards _fd: once it is closed, its number may stand for another file.
@@ -135,7 +135,7 @@ class SnapshotReader:
             return self._fd
 
     def chunks(self) -> Iterator[bytes]:
-        """All its bytes, one piece after the other. Raises OSError."""
+        """Yield the whole snapshot in chunks. Raises OSError."""
         offset = 0
         while data := self.read(offset, _COPY_BYTES):
             yield data
@@ -150,7 +150,7 @@ class SnapshotReader:
 
 
 class SnapshotWriter:
-    """A snapshot that arrives: ``write`` all of it, ``finish``, ``install``, then ``abort``."""
+    """An incoming snapshot: ``write`` all of it, ``finish``, ``install``, then ``abort``."""
 
     def __init__(
         self, path: Path, sync: Callable[[int], None], replace: Callable[[Path], None]

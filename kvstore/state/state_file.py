@@ -4,15 +4,15 @@ Rule 1: one transaction holds the rows that changed, their index in the log, the
 state's hash. A crash leaves the state of one index or of another, nothing between.
 Rule 2: when ``save`` or ``load`` returns, the state is synced in ``state.db`` itself. Only then may
 the log behind it be dropped. ``state.db-wal`` holds nothing but an unfinished transaction.
-Rule 3: no disk and no peer is trusted. Every state that is loaded gets its hash computed anew. If
-that is not the saved one, the state is refused, with words that say what to do.
+Rule 3: no disk and no peer is trusted. The hash of every loaded state is recomputed. If it differs
+from the saved one, the state is refused, with a message that says what to do.
 Rule 4: ``state.db`` is created and replaced whole, by renaming a file that is complete and synced.
 
 The files in a member's data directory, beside the log:
 
-    state.db        sqlite: the header, the agreement, rows for keys and sessions, changes of keys,
-                    parts of long commands
-    new.db          the same, while it is created or folded
+    state.db        sqlite: the header, the cluster level, rows for keys and sessions, changes of keys,
+                    chunks of long commands
+    new.db          the same, while it is created or compacted
     incoming.db     a snapshot that is being received
     outgoing.db     a copy that is being made; it loses its name when it is complete
 
@@ -41,10 +41,10 @@ from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.storage.disk import OpenDirectory, file_bytes_max, is_gone, sync
 
-# A state is folded when changes have made it this many times larger, and larger than this.
+# A state file is compacted when changes have made it this many times larger, and larger than this.
 _UNFOLDED_FACTOR: Final = 1.5
 _UNFOLDED_BYTES_MAX: Final = 4 << 20
-# Changes are gathered while the disk has room for this many copies of the state.
+# Changes are appended only while the disk has space for this many copies of the state.
 _COPIES_ROOM: Final = 2
 
 
@@ -120,7 +120,7 @@ class StateDb:
     def save(
         self, header: StateHeader, slices: Iterable[Slice], parts: Iterable[bytes] = ()
     ) -> None:
-        """Save these rows, and all ``parts`` of long commands, in one transaction.
+        """Save these rows, and all ``chunks`` of long commands, in one transaction.
 
         They are on the disk when this returns.
 
@@ -150,7 +150,7 @@ class StateDb:
             except BaseException:
                 if connection.in_transaction:
                     connection.execute("ROLLBACK")
-                # The -wal would keep all the room that it took. The log needs that on a full disk.
+                # The -wal would keep all the space that it took. The log needs that on a full disk.
                 with suppress(sqlite3.Error, OSError):
                     self._checkpoint()
                 raise
@@ -180,7 +180,7 @@ class StateDb:
             raise
 
     def receive_snapshot(self) -> SnapshotWriter:
-        """A place for a snapshot that arrives, one at a time. Raises OSError."""
+        """Start receiving a snapshot, one at a time. Raises OSError."""
         return SnapshotWriter(self._directory / "incoming.db", self._sync, self._install)
 
     def take_over(self, backup: Path) -> tuple[StateHeader, KeyValueStore]:
@@ -228,9 +228,9 @@ class StateDb:
             _remove(path)
 
     def _saves_in_place(self) -> bool:
-        """Whether each changed row is written to its place at once, and with it a page for each.
+        """Whether changed rows are updated in place, which writes a page for each.
 
-        So it is while members run a version that knows no other way, and on a disk that has no room
+        That is so while members run a version that knows no other way, and on a disk without space
         for a copy of the state.
         """
         free_bytes = min(self.bytes_free(), shutil.disk_usage(self._directory).free)
@@ -240,7 +240,7 @@ class StateDb:
         )
 
     def _install_folded(self) -> None:
-        """Replace the state by a folded copy."""
+        """Replace the state file by a compacted copy."""
         path = self._directory / "new.db"
         with os.fdopen(self._open_copy(self._directory / "outgoing.db"), "rb") as copy:
             writer = SnapshotWriter(path, self._sync, self._install)
@@ -300,7 +300,7 @@ class StateDb:
         self._measure(self._connection)
 
     def _measure(self, connection: sqlite3.Connection) -> None:
-        """Note how much of the file the state takes. Deleted keys leave free pages in it."""
+        """Measure how much of the file the state takes. Deleted keys leave free pages in it."""
         pages = "(SELECT * FROM pragma_page_count) - (SELECT * FROM pragma_freelist_count)"
         (self.used_bytes,) = connection.execute(
             f"SELECT ({pages}) * page_size FROM pragma_page_size"
@@ -321,7 +321,7 @@ class StateDb:
         os.replace(path, self._path)
         snapshots.failpoint("create-renamed")
 
-    # ---- For snapshots that arrive ----
+    # ---- For incoming snapshots ----
 
     def _sync(self, fd: int) -> None:
         """Sync this file, unless ``fsync`` is off."""

@@ -1,8 +1,8 @@
-"""The store and its file, as Raft sees them.
+"""Adapts the store and its state file to Raft's ``StateMachine``.
 
-Only this module knows both sides: ``raft/core/state_machine.py``, whose interface it implements, and the store
-with its file. It also owns the lock that the store does without. Entries are applied under it, and
-every reader takes it, because one entry may write several keys.
+Only this module knows both sides: ``raft/core/state_machine.py``, whose interface it implements,
+and the store with its file. It also owns the store lock. Entries are applied under it, and every
+reader takes it, because one entry may write several keys.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ from raft.requests.pending import Pending
 log = logging.getLogger(__name__)
 
 SORTED_KEYS_MAX: Final = 5000  # under one hold of the store lock: about 5 ms worth
-STOP_BYTES_MAX: Final = 256  # of an entry that stops all writes
+STOP_BYTES_MAX: Final = 256  # of an entry that pauses all writes
 
 
 def commands_in(data: bytes) -> Sequence[Argv]:
-    """The commands of an entry, for people."""
+    """The commands of an entry, for the slow log."""
     return [argv for _, argv in decode_payload(data)[1]]
 
 
 class _Begun:
-    """An entry that is being applied. It may take several goes."""
+    """An entry that is being applied, possibly over several calls."""
 
     def __init__(self, index: int, data: bytes, steps: Iterator[Result]) -> None:
         self.results: list[Result] = []
@@ -65,7 +65,7 @@ class _Begun:
         return commands_in(self._data)
 
     def go_on(self, until_s: float, slow_log: SlowLog) -> bool:
-        """Do at least one more command. False: it took until ``until_s``, and there may be more."""
+        """Execute at least one more command. False if ``until_s`` passed, and more may be left."""
         now_s, slow_s = time.monotonic(), slow_log.slower_than_s
         look_s = min(until_s, now_s + slow_s)  # before that no command can have been slow
         for result in self._steps:
@@ -82,7 +82,7 @@ class _Begun:
 
 
 class StoreMachine(state_machine.StateMachine):
-    """The store of this node, and the file that it is saved in."""
+    """Raft's state machine for this node: the store, its lock and its state file."""
 
     def __init__(self, file: StateDb) -> None:
         """Load the saved state. Raises StateDbError or OSError."""
@@ -93,28 +93,33 @@ class StoreMachine(state_machine.StateMachine):
         self.position = position_of(header)
         self.slow_log = SlowLog()
         self.store.slow_log = self.slow_log
-        self.uses = self.store.moment.uses  # of keys, by the clients of all nodes
+        self.uses = self.store.moment.uses  # LRU/LFU data, from the clients of all nodes
         self._begun: _Begun | None = None
-        # Called with what has happened to keys, after it was applied and before the writes are
-        # answered. It must not wait. None: nobody wants to know.
+        # Called with the keyspace events, after they are applied and before the writes are
+        # answered. It must not block. None: nobody subscribes.
         self.on_events: Callable[[Sequence[Event]], None] | None = None
         # Called in the same way when users have changed.
         self.on_users: Callable[[], None] | None = None
-        self.users_index = self.store.applied_index  # so far it has been told of all changes
-        self.told_users = self.store.users_revision  # the last change of which it was told
-        # Called when the text SETTINGS has changed, before another entry is applied.
+        self.users_index = (
+            self.store.applied_index
+        )  # ``on_users`` has been called for all changes up to here
+        self.told_users = (
+            self.store.users_revision
+        )  # the last change that ``on_users`` was called for
+        # Called when the system key SETTINGS has changed, before another entry is applied.
         self.on_settings: Callable[[], None] = lambda: None
-        # Called when keys have changed that clients wait for.
+        # Called when keys have changed that clients are blocked on.
         self.on_awaited: Callable[[], None] = lambda: None
-        # Called with the answers to jobs, or with none when there are others than before.
+        # Called with the results of forwarded script requests, or with none if only the pending
+        # ones changed.
         self.on_jobs: Callable[[Sequence[JobAnswer]], None] | None = None
-        # Called when another store has taken the place of this one.
+        # Called when a snapshot has replaced the store.
         self.on_replaced: Callable[[], None] = lambda: None
 
     # ---- By one thread at a time ----
 
     def apply(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
-        """See ``raft.core.state_machine``, as for all of these. Each entry has a result for each command."""
+        """Implements ``StateMachine.apply``. Each entry's result is a list, one for each command."""
         on_events = self.on_events
         events: list[Event] | None = None if on_events is None else []
         with self.lock:
@@ -164,12 +169,12 @@ class StoreMachine(state_machine.StateMachine):
                     raise StateError(f"half of entry {index} was applied: {error}") from error
                 self._begun = None
                 if applied:
-                    break  # it comes again, as the first
+                    break  # it is passed again, as the first
                 raise
             applied.append(self._begun.results)
             self._begun = None
             if self.store.settings_revision != settings_revision:
-                break  # the next entries may cause the first events that somebody wants
+                break  # the next entries may cause the first events that somebody subscribes to
         return applied
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
@@ -190,10 +195,10 @@ class StoreMachine(state_machine.StateMachine):
                 store.end_flush(saved=saved)
 
     def replace(self, store: KeyValueStore) -> None:
-        """Go on with this store, of which the file has the state."""
+        """Switch to ``store``, whose state the file already has."""
         assert self._begun is None, "the rest of an entry would be lost"
-        # The databases refer to each other, and the garbage collector never looks at those that were
-        # there when the server started. So they part when the last reader lets go of their store.
+        # The databases refer to each other, and the garbage collector ignores those that were
+        # frozen at startup. So break the cycle when the last reader releases their store.
         finalize(self.store, self.store.databases.clear)
         with self.lock:
             for keys in self.store.databases:
@@ -230,7 +235,7 @@ class StoreMachine(state_machine.StateMachine):
         return restamped(command, now_ms)
 
     def may_refuse_others(self, command: bytes) -> bool:
-        # The stop of all writes is a short text. To take another command for it does no harm.
+        # The entry that pauses all writes is short. A false positive does no harm.
         return len(command) < STOP_BYTES_MAX and HANDOVER in command
 
     @property
@@ -247,7 +252,7 @@ class StoreMachine(state_machine.StateMachine):
 
     @property
     def protocol(self) -> int:
-        return min(self.level, PARTS_LEVEL)  # up to there each level has brought its protocol
+        return min(self.level, PARTS_LEVEL)  # up to there, each level added its protocol
 
     @property
     def parts(self) -> Parts:
@@ -264,26 +269,27 @@ class StoreMachine(state_machine.StateMachine):
             return self.store.hash_at(index)
 
     def follow(self, follower: Follower) -> None:
-        """Tell it what is applied from now on."""
+        """Notify ``observer`` of what is applied from now on."""
         with self.lock:
             self.store.add_follower(follower)
 
     def unfollow(self, follower: Follower) -> None:
-        """Tell it nothing any more."""
         with self.lock:
             self.store.drop_follower(follower)
 
     def watch(self, watched: WatchedKeys) -> None:
-        """Let it hear of what happens to its keys from now on."""
+        """Register a client's WATCH, so that changes of its keys mark it as touched."""
         with self.lock:
             for (number, key), version in watched.versions.items():
                 keys = self.store.databases[number]
                 keys.watches.setdefault(key, set()).add(watched)
                 if version == 0 and keys.is_alive(key):
-                    watched.is_touched = True  # it came after the client's look, and may go again
+                    watched.is_touched = (
+                        True  # it was created after the client's read, and may be deleted again
+                    )
 
     def unwatch(self, watched: WatchedKeys) -> None:
-        """It need not hear of anything any more."""
+        """Unregister a client's WATCH."""
         with self.lock:
             for number, key in watched.versions:
                 watches = self.store.databases[number].watches
@@ -292,19 +298,19 @@ class StoreMachine(state_machine.StateMachine):
                     watches.pop(key, None)
 
     def note_uses(self, *, counts: bool) -> None:
-        """Note from now on how often keys are used, or else when."""
+        """Track key access frequency (LFU) if ``counts``, otherwise recency (LRU)."""
         with self.lock:
             if counts != self.uses.counts:
                 self.uses = KeyUses(counts=counts, changes=self.uses.changes)
                 self.store.moment.uses = self.uses
 
     def sort_keys(self, database: int) -> None:
-        """Make the order that a scan needs, without holding the lock for long."""
+        """Build the key order that a scan needs, without holding the lock for long."""
         while True:
             with self.lock:
                 if self.store.databases[database].order().sort(SORTED_KEYS_MAX):
                     return
-            # Whoever takes a lock again at once leaves no chance to others.
+            # Retaking the lock at once would starve other threads.
             time.sleep(0.001)
 
     def require_program(self) -> None:
@@ -322,7 +328,7 @@ class StoreMachine(state_machine.StateMachine):
         self._file.cache_bytes = cache_bytes
 
     def file_bytes(self) -> int:
-        """What the saved state takes on the disk."""
+        """The size of the saved state on disk."""
         return self._file.used_bytes
 
     def open_snapshot(self) -> SnapshotReader:
@@ -333,7 +339,7 @@ class StoreMachine(state_machine.StateMachine):
 
 
 class _Received:
-    """A state that another node sends."""
+    """A snapshot being received from another node."""
 
     def __init__(self, to: StoreMachine, file: SnapshotWriter) -> None:
         self._machine = to
@@ -359,22 +365,22 @@ class _Received:
 
 
 def results_of(pending: Pending, count: int) -> Sequence[Result]:
-    """What ``count`` writes came to, which were proposed together."""
+    """The results of ``count`` writes that were proposed together."""
     if pending.error is not None:
         return [(from_raft(pending.error), 0)] * count
-    if not pending.results:  # answered before it was applied: the reply to a blind write is OK
+    if not pending.results:  # acknowledged before it was applied: the reply to such a write is OK
         return [(OK, 0)] * count
     # There is a list for each entry, and behind these results may be those of evictions.
     return list(itertools.chain.from_iterable(pending.results))[:count]
 
 
 def were_stopped(results: Sequence[Result]) -> bool:
-    """Whether nothing of these writes was done, as there are no writes for a moment."""
+    """Whether none of these writes was executed, because writes are paused for a migration."""
     return type(results[0][0]) is StoppedError and type(results[-1][0]) is StoppedError
 
 
 def position_of(header: StateHeader) -> Snapshot:
-    """Where in the log a saved state stands."""
+    """The log position and membership of a saved state."""
     membership = Membership.decode(header.membership) if header.membership else Membership()
     return Snapshot(header.applied_index, header.applied_term, membership, header.membership_index)
 

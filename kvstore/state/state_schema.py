@@ -1,9 +1,9 @@
-"""The tables of a saved state. Its rows get into a sqlite database here, and out of it.
+"""The sqlite schema of the saved state, and the code that reads and writes its rows.
 
-A save writes little more than what has changed, and all at one place. The log shares the disk, and
-clients wait for its syncs. So changed rows go to the table ``change``, one after the other, and the
-newest one counts. When they have become many, a new file without them takes the place of the old
-one: it is *folded*.
+A save writes little more than what has changed, and writes it sequentially: the log shares the
+disk, and clients wait for its syncs. So changed rows are appended to the table ``change``, and the
+newest one counts. When there are many, the file is *compacted*: a new file without them replaces
+it.
 
 While a node serves, it gives sqlite much work in few calls. Each call releases Python's interpreter
 lock, and under load it takes milliseconds to get that back.
@@ -34,7 +34,7 @@ from raft.core.errors import StateError
 
 FORMATS: Final = (1, 4, 5, 6)
 _APPLICATION_ID: Final = 0x4B565354  # "KVST", which file(1) can show
-BEGINNING_BYTES: Final = 72  # up to the end of that
+BEGINNING_BYTES: Final = 72  # up to the end of the application id
 
 # A statement gets about this much. Some builds of sqlite allow only 999 variables, and a row has
 # five.
@@ -70,9 +70,9 @@ CREATE TABLE key(
     version INTEGER NOT NULL, deadline_ms INTEGER NOT NULL, value BLOB NOT NULL);
 CREATE TABLE session(id INTEGER PRIMARY KEY, data BLOB NOT NULL);
 """
-# What later formats have brought. Each level that was released has a format, so that every member can
-# read a state. From format 5 on, a value may be a text: then it is in blocks, which are rows of the
-# last database (see ``kvstore/data/engine/keyspace.py``).
+# What later formats added. Each released level has a format, so that every member can read a state.
+# From format 5 on, a value may be of type TEXT: then it is in blocks, which are rows of the last
+# database (see ``kvstore/data/engine/keyspace.py``).
 _LATER_SCHEMA: Final = {
     4: """
 CREATE TABLE agreement(
@@ -99,7 +99,7 @@ CREATE TABLE stream(
 """,
     6: "CREATE TABLE part(name BLOB NOT NULL UNIQUE, digest BLOB NOT NULL, data BLOB NOT NULL)",
 }
-# In ``change``, the version of a key that is gone. No write has it.
+# In ``change``, the version of a deleted key. No write has it.
 _GONE: Final = 0
 _KEY_COLUMN: Final = {Table.KEY: "key", Table.SESSION: "id"}
 _OTHER_COLUMNS: Final = {Table.KEY: ("version", "deadline_ms", "value"), Table.SESSION: ("data",)}
@@ -162,7 +162,7 @@ def sqlite_errors_told(path: Path, what_to_do: str = WHAT_TO_DO) -> Iterator[Non
 
 
 class StateHeader(NamedTuple):
-    """Where a saved state stands in the log, and how to check it."""
+    """A saved state's log position, hash and cluster level."""
 
     applied_index: int = 0
     applied_term: int = 0  # of the entry applied_index
@@ -254,7 +254,7 @@ def raise_format(connection: sqlite3.Connection, to: int) -> None:
 
 
 def has_changes(connection: sqlite3.Connection) -> bool:
-    """Whether changes are gathered, and there are more databases than one."""
+    """Whether the format has the table ``change``, and more than one database."""
     return _format_version(connection) >= 4
 
 
@@ -307,11 +307,11 @@ def _read_stream(connection: sqlite3.Connection) -> SavedStream | None:
     return stream
 
 
-# ---- Parts of long commands (``raft/core/chunks.py``) ------------------------------------------------
+# ---- Chunks of long commands (``raft/core/chunks.py``) -----------------------------------------
 
 
 def write_parts(connection: sqlite3.Connection, parts: Iterable[bytes]) -> None:
-    """Let the database have these and no others. Those that it has are not written again."""
+    """Make ``chunks`` the database's only chunks. Those that it has are not written again."""
     if _format_version(connection) < 6:
         return
     new = {data[:NAME_BYTES]: data for data in parts}
@@ -323,11 +323,13 @@ def write_parts(connection: sqlite3.Connection, parts: Iterable[bytes]) -> None:
 
 
 def _read_parts(connection: sqlite3.Connection) -> Iterator[bytes]:
-    """Raises ValueError or TypeError if one is damaged. The state's hash does not cover them."""
+    """Yield the saved chunks. Raises ValueError or TypeError if one is damaged: the state hash does
+    not cover them.
+    """
     if _format_version(connection) >= 6:
         for digest, data in connection.execute("SELECT digest, data FROM part ORDER BY name"):
             if digest != _digest_of_part(data):
-                raise ValueError("a part of a long command has a wrong checksum")
+                raise ValueError("a chunk of a long command has a wrong checksum")
             yield data
 
 
@@ -400,7 +402,7 @@ def initialise(connection: sqlite3.Connection) -> None:
 def load(
     connection: sqlite3.Connection, path: Path, what_to_do: str = WHAT_TO_DO
 ) -> tuple[StateHeader, KeyValueStore]:
-    """The state in a database. Raises StateDbError if it is not exactly what was saved.
+    """Load the state from a database. Raises StateDbError if it is not exactly what was saved.
 
     All of it has to be in the file at ``path``, and nothing in a -wal.
     """
@@ -416,10 +418,12 @@ def load(
 
 
 def _first_flaw(path: Path, cache_size: int) -> bytes:
-    """What is wrong with a database; b"ok" if nothing is.
+    """Run sqlite's integrity check. Returns the first problem, or b"ok".
 
-    The hash covers all rows, and this the rest, such as the index and the free pages. Damage there would
-    only show at the next save, when the log behind this state may be gone. It takes as long as to load the
+    The hash covers all rows, and this the rest, such as the index and the free pages. Damage there
+    would
+    only show at the next save, when the log behind this state may be gone. It takes as long as to
+    load the
     rows, but without Python's interpreter lock.
     """
     with closing(connect(path, "mode=ro&immutable=1")) as connection:
@@ -471,7 +475,7 @@ def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
 
 
 def _rows_of(connection: sqlite3.Connection, where: str) -> Iterator[KeyRow]:
-    """The newest change of each key, or if there is none, the row in its place."""
+    """Yield the newest change of each key or, if there is none, its row in ``key``."""
     changed = set()
     columns = "SELECT key, version, deadline_ms, value FROM"
     for row in connection.execute(f"{columns} change WHERE {where} ORDER BY rowid DESC"):
@@ -479,7 +483,7 @@ def _rows_of(connection: sqlite3.Connection, where: str) -> Iterator[KeyRow]:
             changed.add(row[0])
             if row[1] != _GONE:
                 yield row
-    # Through the index, each row would be looked up in its own place.
+    # Through the index, each row would need a random read.
     for row in connection.execute(f"{columns} key NOT INDEXED WHERE {where}"):
         if row[0] not in changed:
             yield row
@@ -488,7 +492,7 @@ def _rows_of(connection: sqlite3.Connection, where: str) -> Iterator[KeyRow]:
 def rows_between(
     connection: sqlite3.Connection, database: int, first: bytes, end: bytes
 ) -> Iterator[KeyRow]:
-    """Those with a key from ``first`` to before ``end``, in a database without changes."""
+    """The rows with a key from ``first`` to before ``end``, in a compacted database."""
     return connection.execute(
         "SELECT key, version, deadline_ms, value FROM key "
         "WHERE database = ? AND key >= ? AND key < ?",
@@ -500,7 +504,7 @@ def rows_between(
 
 
 def gathered(slices: Iterable[Slice]) -> Iterator[Slice]:
-    """The same rows in fewer and larger slices."""
+    """Merge ``slices`` into fewer and larger ones."""
     table, database = Table.KEY, 0
     rows: list[KeyRow | SessionRow] = []
     gone: list[bytes | int] = []
@@ -580,11 +584,11 @@ def _delete(table: Table, count: int) -> str:
     return f"DELETE FROM {table} WHERE {_KEY_COLUMN[table]} IN ({', '.join('?' * count)})"
 
 
-# ---- A database without changes ----------------------------------------------------------------
+# ---- Compaction --------------- ----------------------------------------------------------------
 
 
 def fold(connection: sqlite3.Connection, schema: str) -> None:
-    """Put the changes in the place of the rows in ``schema`` that they replace."""
+    """Merge the table ``change`` into the rows of ``schema``, and empty its own ``change``."""
     if not has_changes(connection):
         return
     connection.execute(
@@ -600,7 +604,7 @@ def fold(connection: sqlite3.Connection, schema: str) -> None:
 
 
 def changes_bytes(connection: sqlite3.Connection) -> int:
-    """Roughly how much room the changes take."""
+    """The approximate size of the table ``change``."""
     if not has_changes(connection):
         return 0
     size = "length(key) + length(value) + 16"
@@ -609,7 +613,7 @@ def changes_bytes(connection: sqlite3.Connection) -> int:
 
 
 def write_copy(connection: sqlite3.Connection, path: Path) -> None:
-    """Write the state to a new database, folded and as small as can be. It is not synced."""
+    """Write the state to a new, compacted database of minimal size. It is not synced."""
     connection.execute("ATTACH ? AS copy", (str(path.absolute()),))
     try:
         # A copy that is not complete is removed, and to sync it at once would hold up the log.

@@ -1,18 +1,18 @@
-"""The replicated state. It changes only by entries of the log, in their order.
+"""The replicated key-value store. It changes only by applying log entries, in order.
 
-``apply`` does the commands of an entry, ``read`` answers a client from what they made. The keys are
-in ``kvstore/data/engine/keyspace.py``, and the commands on them beside it. This file has what is about all
-of the state: the databases, transactions, what the members have agreed on, the hash by which they
-compare their states, and the way to the disk and back.
+``apply`` executes the commands of an entry, and ``read_commands`` serves clients from the result.
+The keys are in ``kvstore/data/engine/keyspace.py``, and the commands on them in ``kvstore/data/``.
+This module has what concerns the whole state: the databases, transactions, the cluster level, the
+hash by which members compare their states, and saving and loading.
 
-Rule 1: ``apply`` depends on the state and the entry alone: no clock, no chance, no float and no
-order of a set. So equal logs make equal states on every node.
-Rule 2: time in ``apply`` is the stamp of the entry, and never goes back.
-Rule 3: a program that does not know a command of the log stops there (``NewerProgramNeededError``).
-To skip it, or to take it for a mistake, would make this node's state another than the primary's.
+Rule 1: ``apply`` is deterministic. It depends only on the state and the entry: no clock,
+randomness, float or set order. So equal logs make equal states on every node.
+Rule 2: time in ``apply`` is the entry's timestamp, and never goes back.
+Rule 3: a version that does not know a logged command halts there (``NewerProgramNeededError``).
+Skipping it, or treating it as an error, would make this node's state diverge from the primary's.
 
-It has no lock. ``kvstore/state/state_machine.py`` holds one around every call: a reader that came in
-between the keys of an MSET would see half of it.
+It has no lock. ``kvstore/state/state_machine.py`` holds one around every call: a reader that came
+in between the keys of an MSET would see half of it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ from raft.core.chunks import Parts
 from raft.core.errors import NewerProgramNeededError
 from raft.core.messages import FIRST_PROGRAM
 
-# The number of entries that are kept decoded: more than are ever under way.
+# The number of entries that are cached in decoded form: more than are ever in flight.
 EXPECTED_MAX: Final = 256
 
 # The number of entries for which ``hash_at`` knows the hash: a follower that is compared lags less.
@@ -67,7 +67,7 @@ HISTORY_ENTRIES: Final = 8192
 
 # The elements that a read may take from a collection under the store lock: a few ms worth.
 READ_MAX: Final = 10_000
-# A request on these that has more words takes long as well.
+# A request on these types with more arguments is slow as well.
 READ_WORDS_MAX: Final = 1000
 _COLLECTIONS: Final = frozenset(
     ("hash", "list", "set", "sorted-set", "geo", "stream", "hyperloglog")
@@ -80,49 +80,49 @@ FLUSH_SESSIONS_MAX: Final = 20
 
 _HASH_MASK: Final = 2**64 - 1
 
-# Keys of each database that are looked at, to see how much room those make that have expired.
+# Keys of each database that are examined to estimate the memory of expired keys.
 DUE_KEYS_COUNTED: Final = 500
-# The place of a command in the log is the index of its entry, and its number there in these bits.
+# A command's log position is the index of its entry, with its number in the entry in these bits.
 _PLACE_BITS: Final = 20
 
-# The names of the cluster's own texts: a user's rules follow this (``kvstore/access/users.py``),
+# The names of the system keys. The prefix of a user's ACL rules (``kvstore/access/users.py``).
 USER: Final = b"user "
-# and this says that members have to prove that they know the secret (``raft/transport/peer_auth.py``).
+# Set once members must authenticate with the secret (``raft/transport/peer_auth.py``).
 PROOFS_NEEDED: Final = b"proofs needed"
-# and this has all libraries of functions (``kvstore/state/function_libraries.py``),
+# All function libraries (``kvstore/state/function_libraries.py``).
 LIBRARIES: Final = b"libraries"
-# and a script that a client has loaded follows this, by its SHA-1 (``kvstore/scripts/script_cache.py``),
+# The prefix of a loaded script, followed by its SHA-1 (``kvstore/scripts/script_cache.py``).
 SCRIPT: Final = b"script "
-# and this is another text after each SCRIPT FLUSH,
+# Changes with each SCRIPT FLUSH.
 SCRIPTS_FLUSHED: Final = b"scripts flushed"
-# and this says that clients watch keys, or did: from then on all nodes remember the last changes,
+# Set once clients have watched keys: from then on all nodes keep the recent changes.
 CHANGES_KEPT: Final = b"changes kept"
-# and this says how many databases there are, if they are more than DATABASES. They never get fewer.
+# The number of databases, if more than DATABASES. It never decreases.
 DATABASES_AGREED: Final = b"databases"
-# and this has a number for each member, for the ids of its clients (``kvstore/state/node_numbers.py``),
+# The node number of each member, for client ids (``kvstore/state/node_numbers.py``).
 CLIENT_PLACES: Final = b"client places"
-# and this has what CONFIG SET has set for all nodes (``kvstore/handlers/cluster_config.py``),
+# What CONFIG SET has set for all nodes (``kvstore/handlers/cluster_config.py``).
 SETTINGS: Final = b"settings"
-# and what the primary has to do for a client at another node follows this.
+# The prefix of a script request that another node has forwarded to the primary.
 JOB: Final = b"job "
-# What a client may not have got yet follows this (``kvstore/state/unacked_pops.py``).
+# The prefix of an unacknowledged pop (``kvstore/state/unacked_pops.py``).
 DELIVERY: Final = b"delivery "
 
-# What a command came to: the reply, and the revision of the state after it.
+# A command's result: the reply, and the revision of the state after it.
 Result = tuple[Reply, int]
 _Decoded = TypeVar("_Decoded")
 
 
 class Agreement(NamedTuple):
-    """The settings that all members have agreed on: they are part of the state."""
+    """The cluster level and clock offset that the members have agreed on: part of the state."""
 
     level: int  # see kvstore/version.py
-    version: str  # of the program that raised the level
+    version: str  # of the server that raised the level
     clock_offset_ms: int  # how far Unix time is ahead of cluster time
 
     @property
     def hash(self) -> int:
-        """Its part of the state's hash. Members of two versions compare it, so it never changes."""
+        """Its share of the state hash. Members of two versions compare it, so it never changes."""
         text = f"{self.level} {self.version} {self.clock_offset_ms}"
         return 0 if self.level == 1 else crc32(text.encode())
 
@@ -132,7 +132,7 @@ LEVEL_1: Final = Agreement(FIRST_PROGRAM.level, FIRST_PROGRAM.version, 0)
 
 
 class Flush:
-    """The state as it is when the flush begins, without what earlier flushes have saved."""
+    """A point-in-time view of the rows that have changed since the last saved flush."""
 
     def __init__(
         self, store: KeyValueStore, keys: Sequence[TableFlush[bytes]], sessions: TableFlush[int]
@@ -160,51 +160,55 @@ class Flush:
 
 
 class KeyValueStore:
-    """Keys, client sessions, and what the members have agreed on."""
+    """The replicated state: databases, system keys, client sessions and the cluster level."""
 
     def __init__(self) -> None:
         self.moment = Moment()
         self.agreement = LEVEL_1
         self._agreement_hash = LEVEL_1.hash
         self.followers: Sequence[Follower] = ()
-        self._touched = Touched()  # by the present command, if there are followers
+        self._touched = Touched()  # by the current command, if there are observers
         self.databases = Databases(self._new_database)
         self._blocks = Blocks(BLOCK_ROWS)
         self._blocks.opened = {}
-        # All rows, each with its weight in the state's hash: so it shows where keys are.
+        # All tables, each with its weight in the state hash, so that the hash depends on a key's
+        # table.
         self._tables: Sequence[tuple[int, Keyspace | Blocks]] = ()
         self.keys = self.databases[0]
-        # What the cluster knows beside its data. Clients can't choose this one.
+        # The system keys: cluster metadata. Clients can't select this keyspace.
         self._system = HiddenKeyspace(self.moment, self.databases, self._blocks)
         self._tables = (*self._tables, _weighted(self._system), _weighted(self._blocks))
         self.users_revision = 0  # of the last change of what a user may do
         self.settings_revision = 0  # of the last change of SETTINGS
-        self.scripts: dict[bytes, int] = {}  # the bytes of each text after SCRIPT, the oldest first
-        self.jobs: dict[bytes, bytes] = {}  # that wait for the primary: their texts by name
-        self.job_answers: list[JobAnswer] = []  # since ``take_job_news``
-        self._job_calls: dict[bytes, bytes] = {}  # of which the answer comes next
+        self.scripts: dict[bytes, int] = {}  # the size of each loaded script, the oldest first
+        self.jobs: dict[
+            bytes, bytes
+        ] = {}  # forwarded script requests that wait for the primary, by name
+        self.job_answers: list[JobAnswer] = []  # since ``take_script_results``
+        self._job_calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
         self._has_new_jobs = False
-        self.deliveries: dict[bytes, None] = {}  # that are under way: their names
+        self.deliveries: dict[bytes, None] = {}  # the names of the unacknowledged pops
         self.handover: Handover | None = None  # None: this cluster serves its keys
         self.sessions = ClientSessions()
-        self.parts = Parts()  # of long commands that are not whole yet: Raft changes them
+        self.parts = Parts()  # chunks of incomplete long commands: Raft updates them
         self.applied_index = 0
-        self.last_stamp_ms = 0  # the latest stamp that was applied, in cluster time
-        self._place = 0  # where in the log the present command stands
+        self.last_stamp_ms = 0  # the latest timestamp that was applied, in cluster time
+        self._place = 0  # of the current command
         # The state's hash after the entry ``index``, in slot index % HISTORY_ENTRIES.
         self._history = [0] * HISTORY_ENTRIES
         self._history_first = 0  # the first index whose hash is known
         self._flush: Flush | None = None
         self._flushed: Sequence[Keyspace | Blocks] = ()  # those that it saves
-        # What ``decode_payload`` would give for some entries to come.
+        # The result of ``decode_payload`` for entries that this node has proposed.
         self._expected: dict[bytes, tuple[int, Sequence[Write]]] = {}
         self._expected_sets: dict[bytes, PlainSets] = {}  # and ``decode_sets``, by their bytes
-        # What replicas follow, if there are any. Called when another one has begun, or none is left.
+        # The stream for Redis replicas, if any. The callback runs when a new one begins, or it
+        # ends.
         self.stream: ReplicaStream | None = None
         self.on_stream: Callable[[], None] = lambda: None
         # Gets the times of the commands within transactions. No reply depends on them.
         self.slow_log = SlowLog()
-        self.change_keeper: Follower | None = None  # see ``let_keep_changes``
+        self.change_keeper: Follower | None = None  # see ``set_change_keeper``
 
     def _new_database(self, number: int) -> Keyspace:
         keys = Keyspace(self.moment, number, self.databases, self._blocks)
@@ -226,12 +230,12 @@ class KeyValueStore:
 
     @property
     def other_shards(self) -> Sequence[Shard]:
-        """The shards of another store that has all keys now; none if they are here."""
+        """The shards of the store to which all keys were migrated; empty if they are here."""
         return self.handover.shards if self.handover else ()
 
     @property
     def moved_away(self) -> KVError | None:
-        """The error for any request about keys if another store has them now."""
+        """The error for any request about keys once they have been migrated; else None."""
         return self.handover.refusal if self.handover and self.handover.is_done else None
 
     @property
@@ -247,33 +251,33 @@ class KeyValueStore:
     # ---- Entries of the log --------------------------------------------------------------------
 
     def expect(self, data: bytes, now_ms: int, writes: Sequence[Write]) -> None:
-        """This node is about to propose these writes as ``data``: it need not decode them again.
+        """Cache ``writes``, about to be proposed as ``data``, to avoid decoding them again.
 
         From any thread, without the store lock.
         """
         _keep(self._expected, data, (now_ms, writes))
 
     def expect_sets(self, sets: PlainSets) -> None:
-        """The same for plain SETs, whatever stamp they get: a secondary leaves that to the primary."""
+        """Like ``cache_decoded`` for fast-path SETs, whatever timestamp the primary gives them."""
         _keep(self._expected_sets, sets.data, sets)
 
     def apply(self, index: int, data: bytes) -> list[Result]:
-        """Do the commands in ``data``, which is entry ``index`` of the log: a result for each.
+        """Execute the commands in ``data``, the log entry ``index``, and return a result for each.
 
-        A KVError is returned as the reply. Raises NewerProgramNeededError for what this program
+        A KVError is returned as the reply. Raises NewerProgramNeededError for what this version
         does not know. The entry then counts as not applied.
         """
         return self.set_together(index, data) or list(self.begin(index, data))
 
     def set_together(self, index: int, data: bytes) -> list[Result]:
-        """``apply`` an entry of plain SETs, which are done in one go; no result if it is another one."""
+        """Apply an entry of fast-path SETs in one step. Returns no results for any other entry."""
         found = decode_sets(data, self._expected_sets)
         if found is None:
             return []
         now_ms, sets = found
         self.moment.now_ms = self._reach(now_ms)
         if self.handover is not None:
-            return []  # ``begin`` refuses them one by one
+            return []  # ``apply_steps`` refuses them one by one
         self.keys.put_all(sets.keys, sets.values)
         if self.followers:
             tell(self.followers, lambda each: each.on_sets(index, sets, self.revision))
@@ -282,9 +286,9 @@ class KeyValueStore:
         return [(OK, self.revision)] * len(sets)
 
     def begin(self, index: int, data: bytes) -> Iterator[Result]:
-        """``apply`` in steps: one command for each result that is taken.
+        """``apply`` as a generator: executes one command for each result that is taken.
 
-        The entry is applied when all are taken. Until then, call nothing here but ``read``.
+        The entry is applied when all are taken. Until then, call nothing here but reads.
         """
         assert index == self.applied_index + 1, (index, self.applied_index)
         try:
@@ -323,22 +327,20 @@ class KeyValueStore:
         self.applied_index = index
 
     def follow(self, followers: Sequence[Follower]) -> None:
-        """Tell these what is applied from now on, and nobody else."""
+        """Replace the observers that are notified of applied commands."""
         self.followers = followers
         self._touched.clear()
         for keys in self.databases:
             keys.changes.touched = self._touched if followers else None
 
     def add_follower(self, follower: Follower) -> None:
-        """Tell this one too what is applied from now on."""
         self.follow([*self.followers, follower])
 
     def drop_follower(self, follower: Follower) -> None:
-        """Tell this one nothing any more."""
         self.follow([each for each in self.followers if each is not follower])
 
     def let_keep_changes(self, keeper: Follower) -> None:
-        """Let it follow from the command on that sets CHANGES_KEPT. So all nodes begin at the same one."""
+        """Make ``keeper`` an observer once CHANGES_KEPT is set, so all nodes start at one command."""
         self.change_keeper = keeper
         if self.system_text(CHANGES_KEPT) and keeper not in self.followers:
             self.add_follower(keeper)
@@ -352,7 +354,7 @@ class KeyValueStore:
         tell(self.followers, lambda each: each.on_transaction(begins=begins))
 
     def _reach(self, stamp_ms: int) -> int:
-        """What time it is in an entry with this stamp."""
+        """Advance to an entry's timestamp, expire sessions and a write pause, and return the time."""
         now_ms = self.last_stamp_ms = max(self.last_stamp_ms, stamp_ms)
         if now_ms >= self.sessions.expires_ms:
             self.sessions.expire(now_ms)
@@ -362,7 +364,7 @@ class KeyValueStore:
         return now_ms
 
     def _do(self, envelope: Envelope, argv: Argv, function: Function | None) -> Reply:
-        """The reply to a command that has an envelope, or stands within another. Raises KVError."""
+        """Execute a command that has an envelope, or is nested in another. Raises KVError."""
         keys = self.databases[envelope.database]
         if function is None:
             function = partial(_WRITES[argv[0].upper()], self)
@@ -371,16 +373,16 @@ class KeyValueStore:
         return function(keys, argv)
 
     def _exec(self, keys: Keyspace, argv: Argv) -> Reply:
-        """All commands of a transaction; None if something has changed that must not.
+        """Execute an EXEC and return its replies; None if a watched key or the read version changed.
 
-        A command that fails does not hold up the others (as in Redis).
+        A command that fails does not abort the others (as in Redis).
         """
         transaction, moment = decode_exec(argv), self.moment
         if transaction.basis not in (None, (moment.revision, moment.now_ms)):
             return None
         answered = [argv[1] for _, argv in transaction.commands if argv[0] == b"ANSWER"]
         if len(self.jobs.keys() & answered) < len(answered):
-            return None  # one was done before: those that ran after it have seen it done twice
+            return None  # one was executed before: the scripts after it have seen its effects twice
         # Each transaction within another one is a write of its own.
         moment.next_revision = moment.revision + 1
         for number, key, version in transaction.watched:
@@ -407,7 +409,7 @@ class KeyValueStore:
         return replies
 
     def _write_once(self, keys: Keyspace, once: Once, argv: Argv, function: Function) -> Reply:
-        """The reply to a write that may have come before. Raises KVError if it must not be done."""
+        """Execute a session's write, or return its cached reply. Raises KVError if it must not run."""
         first_answer = self.sessions.first_answer(once, argv)
         if first_answer is not None:
             return first_answer
@@ -415,7 +417,7 @@ class KeyValueStore:
         reply: Reply
         try:
             reply = function(keys, argv)
-        except KVError as error:  # an answer too: it stays the same when the write comes again
+        except KVError as error:  # cached too: a duplicate gets the same error
             require_known(argv, error)
             reply = error
         self.sessions.keep_answer(
@@ -427,12 +429,12 @@ class KeyValueStore:
         return reply
 
     def _take_place(self) -> int:
-        """The place in the log at which a session is used: no two are used at the same one.
+        """A unique log position for this use of a session.
 
-        After a restart the places tell which session was unused for longest. A transaction may use
-        several.
+        After a restart the positions show which session was least recently used. A transaction may
+        use several.
         """
-        # The place is in the state's hash, so members of an older version have to take the same.
+        # The position is in the state hash, so it must match that of members with an older version.
         if self.agreement.level >= SESSION_PLACES_LEVEL:
             self._place += 1
         return self._place
@@ -448,7 +450,7 @@ class KeyValueStore:
     def strings(
         self, database: int, names: Sequence[bytes], now_ms: int
     ) -> Sequence[bytes | None] | None:
-        """What ``read_run`` finds for a GET of each of these. None: it has to be asked."""
+        """The fast path for GET: the value of each key. None: use ``read_commands`` instead."""
         if self.handover is not None and self.handover.is_done:
             return None
         return self.databases[database].strings(names, max(self.last_stamp_ms, now_ms))
@@ -462,12 +464,12 @@ class KeyValueStore:
         database: int = 0,
         stale: bool = False,
     ) -> None:
-        """Append the results of the first of these reads, until they are longer than REPLIES_BYTES_MAX.
+        """Execute read commands and append their results, until those exceed REPLIES_BYTES_MAX.
 
-        All have passed ``kvstore.commands.dispatch.check``, or are transactions without a write. ``now_ms``
-        is the reader's clock; the latest stamp counts if it is later. Raises ExpiredKeysError at a
-        read that meets an expired key. A ``stale`` read hides expired keys instead: on a secondary
-        nothing can be purged, and its reader takes what it gets, even a key that comes back.
+        All have passed ``kvstore.commands.dispatch.check``, or are transactions without a write.
+        ``now_ms`` is the reader's clock; the latest timestamp counts if it is later. Raises
+        ExpiredKeysError at a read that meets an expired key. A ``stale`` read hides expired keys
+        instead: a secondary can't purge them, and its reader accepts even a key that reappears.
         """
         keys, moment = self.databases[database], self.moment
         if error := self.moved_away:
@@ -506,7 +508,7 @@ class KeyValueStore:
 
     @contextmanager
     def looking(self, now_ms: int) -> Iterator[None]:
-        """Meanwhile ``databases`` can be looked at as they are at this time: what has expired is hidden."""
+        """A context in which ``databases`` appear as of ``now_ms``, with expired keys hidden."""
         moment = self.moment
         moment.stamp_ms = self.last_stamp_ms
         moment.now_ms = max(moment.stamp_ms, now_ms)
@@ -517,7 +519,7 @@ class KeyValueStore:
             moment.if_expired = "delete"
 
     def _read_later(self, keys: Keyspace, argv: Argv, read: Function) -> Reply:
-        """The reply to a read that takes long. It is made without the store's lock."""
+        """A lazy reply for a slow read, computed from frozen keys without the store lock."""
         frozen = keys.frozen(dict.fromkeys(keys_of(lookup(argv), argv)))
 
         def make() -> Reply:
@@ -530,7 +532,7 @@ class KeyValueStore:
         return self._timed(argv, make)
 
     def _timed(self, argv: Argv, make: Callable[[], Reply]) -> Later:
-        """A deferred reply that tells the slow log its time, and is the error if ``make`` raises one."""
+        """A lazy reply that reports its time to the slow log, and returns any KVError as the reply."""
 
         def timed() -> Reply:
             began_s = self.slow_log.busy_clock()  # that others are served meanwhile does not count
@@ -546,15 +548,15 @@ class KeyValueStore:
         return Later(timed)
 
     def due(self, now_ms: int, limit: int, database: int = 0) -> list[tuple[bytes, Deadline]]:
-        """See ``Keyspace.due``."""
+        """Up to ``limit`` keys of a database that have expired by ``now_ms``, with their expiries."""
         return self.databases[database].due(max(now_ms, self.last_stamp_ms), limit)
 
     def has_due(self, now_ms: int) -> bool:
-        """Whether there is anything that has expired by then, and is still there."""
+        """Whether any key has expired by ``now_ms`` and is not purged yet."""
         return any(self.due(now_ms, 1, keys.number) for keys in self.databases)
 
     def due_bytes(self, now_ms: int, wanted_bytes: int) -> int:
-        """The memory that keys take that have expired by then, if that is less than ``wanted_bytes``.
+        """The memory of the keys that have expired by ``now_ms``, if less than ``wanted_bytes``.
 
         Otherwise at least as much, unless it takes very many keys.
         """
@@ -570,7 +572,7 @@ class KeyValueStore:
 
     @property
     def state_hash(self) -> int:
-        """The sum of the parts' hashes, modulo 2^64."""
+        """The weighted sum of the hashes of all tables, the sessions and the level, modulo 2^64."""
         parts = [keys.hash * weight for weight, keys in self._tables]
         return (sum(parts) + self.sessions.hash + self._agreement_hash) & _HASH_MASK
 
@@ -582,7 +584,7 @@ class KeyValueStore:
         return None
 
     def recompute_state_hash(self) -> int:
-        """``state_hash`` from scratch, for audits; takes about a second per million keys."""
+        """Recompute ``state_hash`` to verify it; takes about a second per million keys."""
         total = self.sessions.recompute_hash() + self.agreement.hash
         for weight, keys in self._tables:
             total += keys.recompute_hash() * weight
@@ -591,19 +593,19 @@ class KeyValueStore:
     # ---- To the disk and back ------------------------------------------------------------------
 
     def begin_flush(self) -> Flush:
-        """The state as it is now, without what was in it at the last flush that was saved.
+        """Start a flush of everything that has changed since the last saved one.
 
         Takes the same time for any number of keys. One flush at a time: it lasts until
         ``end_flush``.
         """
-        assert self._flush is None, "a flush is under way"
+        assert self._flush is None, "a flush is in progress"
         self._flushed = [keys for _, keys in self._tables]  # there may soon be more
         keys = [each.begin_flush() for each in self._flushed]
         self._flush = Flush(self, keys, self.sessions.begin_flush())
         return self._flush
 
     def end_flush(self, *, saved: bool) -> None:
-        """The flush is over. If it was not saved, the next one includes its changes."""
+        """End the flush. If it was not saved, the next one includes its changes."""
         assert self._flush is not None
         for each, flush in zip(self._flushed, self._flush.keys, strict=True):
             each.changes.end_flush(flush, saved=saved)
@@ -623,10 +625,10 @@ class KeyValueStore:
         stream: SavedStream | None = None,
         parts: Iterable[bytes] = (),
     ) -> KeyValueStore:
-        """The state that flushes up to ``applied_index`` have saved; ``keys`` by the number of their rows.
+        """Build the state that flushes up to ``applied_index`` saved; ``keys`` by table number.
 
-        Its ``state_hash`` is made anew: compare it with the flush's. Raises TypeError, ValueError
-        or struct.error for rows that no flush hands out.
+        Its ``state_hash`` is recomputed: compare it with the flush's. Raises TypeError, ValueError
+        or struct.error for rows that no flush produces.
         """
         store = cls()
         store.applied_index = store._history_first = applied_index
@@ -661,29 +663,29 @@ class KeyValueStore:
         store._history[applied_index % HISTORY_ENTRIES] = store.state_hash
         return store
 
-    # ---- What the cluster knows beside its data ------------------------------------------------
+    # ---- System keys -------------------------- ------------------------------------------------
 
     def user_names(self) -> list[bytes]:
-        """The users that were ever set, but for deleted ones."""
+        """The names of all ACL users that were set and not deleted."""
         return self._names_after(USER)
 
     def _names_after(self, prefix: bytes) -> list[bytes]:
-        """What follows this in the names of texts."""
+        """The rest of the name of each system key that starts with ``prefix``."""
         return [name.removeprefix(prefix) for name in self._system if name.startswith(prefix)]
 
     def system_text(self, name: bytes) -> bytes | None:
-        """The text under this name; None if there is none. See USER and PROOFS_NEEDED."""
+        """The value of a system key; None if it is not set. See USER and the names after it."""
         text = self._system.get(name)
         assert not isinstance(text, str), "none is so long that it has blocks"
         return text
 
     def system_version(self, name: bytes) -> int:
-        """The revision that set a text; 0 if there is none."""
+        """The revision that set a system key; 0 if it is not set."""
         row = self._system.row(name)
         return 0 if row is None else row[1]
 
     def _set_system(self, keys: Keyspace, argv: Argv) -> Reply:
-        """Set a text, or delete it with an empty one, unless another change came before this one."""
+        """SYSTEM: compare-and-set a system key by its version. An empty value deletes it."""
         name, version, text = argv[1], int(argv[2]), argv[3]
         if self.system_version(name) != version:
             return 0
@@ -719,7 +721,7 @@ class KeyValueStore:
         self.databases.count = int(self.system_text(DATABASES_AGREED) or DATABASES)
 
     def _follow_stream(self, text: bytes) -> None:
-        """The text about the stream for replicas has changed."""
+        """Start, end or add a heartbeat to the replica stream, after its system key has changed."""
         stream_id, *mark = text.split() or [b""]
         if mark and self.stream is not None:
             self.stream.beat(StreamMark(*map(int, mark)))
@@ -727,10 +729,10 @@ class KeyValueStore:
             self.stream = ReplicaStream(stream_id) if stream_id else None
             self.on_stream()
 
-    # ---- Jobs for the primary (``kvstore/state/forwarded_scripts.py``) ----------------------------------------
+    # ---- Forwarded script requests (``kvstore/state/forwarded_scripts.py``) -------------------
 
     def take_job_news(self) -> Sequence[JobAnswer] | None:
-        """The answers since the last call; None if there is nothing new about jobs."""
+        """The script results since the last call; None if there are no new results or requests."""
         if not (self._has_new_jobs or self.job_answers):
             return None
         answers, self.job_answers, self._has_new_jobs = self.job_answers, [], False
@@ -742,7 +744,7 @@ class KeyValueStore:
         return OK
 
     def _note_job(self, name: bytes, text: bytes) -> None:
-        """Keep a job, or forget it if there is no text."""
+        """Store a forwarded script request, or delete it if ``text`` is empty."""
         self._set_aside(JOB + name, text)
         if text:
             self.jobs[name] = text
@@ -751,9 +753,9 @@ class KeyValueStore:
             del self.jobs[name]
 
     def _set_aside(self, name: bytes, text: bytes) -> None:
-        """Keep a text that is no client's data, or delete it if it is empty.
+        """Set a system key, or delete it if ``text`` is empty, without advancing the revision.
 
-        The revision stays: a script that runs meanwhile has seen all keys as they still are.
+        A script that runs meanwhile has seen all keys as they still are, so it must not conflict.
         """
         revision = self.moment.revision
         if text:
@@ -763,13 +765,13 @@ class KeyValueStore:
         self.moment.revision = revision
 
     def _called(self, keys: Keyspace, argv: Argv) -> Reply:
-        """What a job has called, of which the answer comes next."""
+        """CALLED: record the calls of a script request whose ANSWER comes next."""
         if argv[1] in self.jobs:
             self._job_calls[argv[1]] = argv[2]
         return OK
 
     def _answer(self, keys: Keyspace, argv: Argv) -> Reply:
-        """End a job, unless that was done before: then do nothing."""
+        """ANSWER: complete a script request and execute its writes. A duplicate does nothing."""
         name = argv[1]
         if name not in self.jobs:
             return 0
@@ -782,7 +784,7 @@ class KeyValueStore:
             self._exec(keys, written)
         return 1
 
-    # ---- Elements for clients that have waited (``kvstore/state/unacked_pops.py``) ------------------
+    # ---- Unacknowledged pops (``kvstore/state/unacked_pops.py``) --------------- ------------------
 
     def _deliver(self, keys: Keyspace, argv: Argv) -> Reply:
         name, request = argv[1], argv[2:]
@@ -819,11 +821,10 @@ class KeyValueStore:
         self._tell_transaction(begins=False)
         return 1
 
-    # ---- What the members agree on -------------------------------------------------------------
+    # ---- Cluster level and clock - -------------------------------------------------------------
 
     def require_program(self) -> None:
-        """Raises NewerProgramNeededError if the members have agreed on more than this program
-        knows.
+        """Raise NewerProgramNeededError if the cluster level is above this version's.
 
         For a state that was loaded. Entries of the log are checked when they are applied.
         """
@@ -865,7 +866,7 @@ class KeyValueStore:
         return OK
 
     def _renew(self, keys: Keyspace, argv: Argv) -> Reply:
-        """Clients that wrote to another life of this data, or to another cluster, may still run."""
+        """RENEW: reset sessions, script requests and streams, as an earlier cluster's clients may live."""
         self._end_sessions()
         for name in [*self.jobs]:
             self._note_job(name, b"")
@@ -914,19 +915,19 @@ def _weighted(keys: Keyspace | Blocks) -> tuple[int, Keyspace | Blocks]:
 
 
 def _changes_keys(argv: Argv, function: Function | None) -> bool:
-    """Whether a command of the log changes what moves. Expired keys go in any case."""
+    """Whether a logged command changes data that is migrated. Expired keys are purged anyway."""
     if function is None:
         return argv[0] in (b"EXEC", b"DELIVER") or argv[:2] == [b"SYSTEM", LIBRARIES]
     return argv[0] != b"PURGE"
 
 
 def _refused(argv: Argv, handover: Handover) -> Reply:
-    """The reply to a write while there must be none. Scripts run again, and find out why."""
+    """The reply to a write that a migration forbids. Scripts run again, and then learn why."""
     of_scripts = argv[0] == b"EXEC" and decode_exec(argv).basis is not None
     return None if of_scripts else handover.refusal
 
 
-# The commands that are about more than the keys of one database.
+# The commands that concern more than the keys of one database.
 _WRITES: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], Reply]]] = {
     b"EXEC": KeyValueStore._exec,
     b"SESSION": KeyValueStore._session,

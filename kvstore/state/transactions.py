@@ -1,15 +1,16 @@
-"""MULTI, EXEC and WATCH: what a client has queued.
+"""MULTI, EXEC and WATCH: a client's command queue, and its encoding in the log.
 
-In the log a transaction is a single command, so it is done whole or not at all:
+A transaction is a single command in the log, which makes it atomic:
 
-    EXEC basis  count (database key version)*  (words command)*
+    EXEC read_version  count (database key version)*  (argc command)*
 
-The basis says of which state the commands were computed, or "" if any will do. The count is that of
-the watched keys, which must still have these versions (0: no such key). Each queued command follows
-the number of its words, with its envelope in words (``kvstore/state/entry_payload.py``). It may be an EXEC
-too: what several scripts wrote stands in one.
+The read version identifies the state from which the commands were computed; "" matches any state.
+The count is the number of watched keys, which must still have these versions (0: no such key). Each
+queued command follows its argument count, with its envelope encoded as arguments
+(``kvstore/state/entry_payload.py``). It may itself be an EXEC: that is how the writes of several
+scripts are combined.
 
-Pure. ``kvstore/state/store.py`` carries an EXEC out, ``kvstore/server/multi.py`` proposes it.
+No I/O. ``kvstore/server/multi.py`` proposes an EXEC, and ``kvstore/state/store.py`` executes it.
 """
 
 from __future__ import annotations
@@ -24,8 +25,7 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import PLAIN, Envelope, Write, enclosed, in_words
 from raft.core.entries import DATA_BYTES_MAX
 
-# What an EXEC may hold. It has to fit into one entry of the log, with some room for what stands around
-# it.
+# Size limits of an EXEC. It must fit into one log entry, with a margin for the framing.
 WATCHED_BYTES_MAX: Final = 4 << 20
 COMMANDS_BYTES_MAX: Final = DATA_BYTES_MAX - 2 * WATCHED_BYTES_MAX
 
@@ -42,24 +42,25 @@ class Queued(NamedTuple):
 
     @property
     def write(self) -> Write:
-        """As the log holds it."""
+        """The command in the form that is logged."""
         return self.envelope, self.argv
 
 
 class CommandQueue:
-    """What a client has said since MULTI."""
+    """The commands that a client has queued since MULTI."""
 
     def __init__(self, database: int, check: Callable[[int], int]) -> None:
-        """``check`` is that of ``Databases``."""
-        # An error stands for a command whose arguments are wrong: EXEC gives it in its place.
+        """``check`` validates a database number; it comes from ``Databases``."""
+        # An error stands for a command with invalid arguments: EXEC returns it as that command's
+        # reply.
         self.commands: list[Queued | KVError] = []
         self.is_broken = False  # a command was refused
-        self._database = database  # that the next command is about
+        self._database = database  # selected for the next command
         self._check = check
         self.size_bytes = 0
 
     def break_off(self) -> None:
-        """EXEC must do nothing, so nothing has to be kept."""
+        """Make EXEC fail, and free the queued commands."""
         self.is_broken = True
         self.commands.clear()
 
@@ -87,21 +88,21 @@ class CommandQueue:
         self.commands.append(Queued(command, envelope, argv))
 
     def for_store(self) -> list[Queued]:
-        """The commands that are done together. The others are about the connection."""
+        """The commands that the store executes atomically. The rest concern the connection."""
         return [
             each for each in self.commands if isinstance(each, Queued) and each.command.is_for_store
         ]
 
 
 class Basis(NamedTuple):
-    """The state that a script saw: its writes fit no other one."""
+    """The version of the state that a script read. Its writes are valid only on that state."""
 
     revision: int
     now_ms: int  # the time counts too: a key may expire between two entries that change nothing
 
 
 class LoggedExec(NamedTuple):
-    """What an EXEC in the log says."""
+    """A decoded EXEC from the log."""
 
     basis: Basis | None  # that the state must have; None: any
     watched: Sequence[tuple[int, bytes, int]]  # database, key, version
@@ -109,19 +110,19 @@ class LoggedExec(NamedTuple):
 
 
 def exec_bytes(argv: Argv) -> int:
-    """How much a command adds to an EXEC, or slightly more."""
+    """An upper bound on the bytes that a command adds to an EXEC."""
     return 32 + 4 * len(argv) + sum(map(len, argv))
 
 
 def watched_bytes(watched: Iterable[tuple[int, bytes]]) -> int:
-    """How much these watched keys add to an EXEC, or slightly more."""
+    """An upper bound on the bytes that these watched keys add to an EXEC."""
     return sum(40 + len(key) for _, key in watched)
 
 
 def encode_exec(
     commands: Iterable[Write], watched: Watched | None = None, basis: Basis | None = None
 ) -> list[bytes]:
-    """The EXEC that does these commands together, if nothing watched has changed."""
+    """Encode an EXEC that runs ``commands`` atomically unless a watched key has changed."""
     argv = [b"EXEC", b"%d %d" % basis if basis else b"", b"%d" % len(watched or ())]
     for (database, key), version in (watched or {}).items():
         argv += (b"%d" % database, key, b"%d" % version)
@@ -131,7 +132,7 @@ def encode_exec(
 
 
 def decode_exec(argv: Argv) -> LoggedExec:
-    """What ``encode_exec`` was given."""
+    """The inverse of ``encode_exec``."""
     count = int(argv[2])
     basis = Basis(*map(int, argv[1].split())) if argv[1] else None
     at = 3 + 3 * count

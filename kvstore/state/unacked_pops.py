@@ -1,12 +1,12 @@
-"""Elements on their way to clients that have waited for them, as the log and the state hold them.
+"""Unacknowledged pops: how the log and the state record elements in flight to blocked clients.
 
-    DELIVER name command...      do a blocking command, and keep what would undo it
-    DELIVERED name...            the clients have got it, so forget that
-    UNREAD name undo...          one has not read it after all: keep this again, under a new name
-    REQUEUE name                 undo it, unless that was done or forgotten before
+    DELIVER name command...      run a blocking command, and record how to undo it
+    DELIVERED name...            the clients have received it: drop the undo record
+    UNREAD name undo...          a client did not read it after all: record it under a new name
+    REQUEUE name                 undo the pop, unless it was already undone or acknowledged
 
-A name begins with the member and the process to which the client is connected: if they are gone, the
-primary gives back what they had under way. ``kvstore/feeds/blocking/pop_acks.py`` makes these commands.
+A name starts with the member and process to which the client is connected. If they are gone, the
+primary requeues their deliveries. ``kvstore/feeds/blocking/pop_acks.py`` proposes these commands.
 """
 
 from __future__ import annotations
@@ -18,28 +18,27 @@ from kvstore.state.entry_payload import decode_words, encode_words
 
 
 class Courier(NamedTuple):
-    """The process that has to bring an element to a client."""
+    """The node process that is responsible for delivering an element to a client."""
 
     member_id: str
     boot_id: str
 
 
 def name_of(courier: Courier, number: int) -> bytes:
-    """The name of a delivery."""
     return b"%s %s %d" % (courier.member_id.encode(), courier.boot_id.encode(), number)
 
 
 def courier_of(name: bytes) -> Courier:
-    """Who has to bring it."""
+    """Parse the owner from a delivery's name."""
     return Courier(*name.decode().rsplit(" ", 2)[:2])
 
 
 def encode_undo(database: int, undo: Argv) -> bytes:
-    """What the state keeps of a delivery."""
+    """Encode the undo record that the state keeps for a delivery."""
     return encode_words(0, [[b"%d" % database, *undo]])
 
 
 def decode_undo(text: bytes) -> tuple[int, Argv]:
-    """The opposite."""
+    """The inverse of ``encode_undo``."""
     _, [(database, *undo)] = decode_words(text)
     return int(database), undo

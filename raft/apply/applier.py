@@ -1,8 +1,8 @@
-"""Applies committed entries, on one thread at a time.
+"""Applies committed entries to the state machine, on one thread at a time.
 
-The thread ``raft-loop`` applies what is quick. Long work is left to the thread ``raft-applier``: large
-entries, entries that have to be read from the disk, and all that follows until it has caught up. The
-loop has peers and clients to listen to, and a peer that is not heard is taken for dead.
+The thread ``raft-loop`` applies quick entries inline. Slow work goes to the thread
+``raft-applier``: large entries, entries that must be read from disk, and everything after them
+until it has caught up. The event loop must stay responsive, or peers would be presumed dead.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raft.core.errors import NewerProgramNeededError, StateError
 from raft.core.state_machine import APPLY_S_MAX, StateMachine
 from raft.storage.wal import ReplicationLog
 
-# The most that raft-applier takes at a time, and that the loop does.
+# Batch size limits for raft-applier and for raft-loop.
 APPLY_BYTES_MAX: Final = 1024 * 1024
 QUICK_BYTES_MAX: Final = 64 * 1024
 
@@ -30,7 +30,7 @@ _kind: Final = attrgetter("kind")
 
 
 class Applier:
-    """Has the state machine apply what is committed, and ends the wait of those who proposed it."""
+    """Feeds committed entries to the state machine, and reports the results to their proposers."""
 
     def __init__(
         self,
@@ -44,8 +44,10 @@ class Applier:
         on_restored: Callable[[int], None],
         on_halt: Callable[[str], None],
     ) -> None:
-        """All are called with the lock held: ``on_applied(entries, results)``; ``on_restored(index)``
-        when a state has taken the place of entries; ``on_halt(why)`` when this node can apply no more.
+        """The callbacks run with the lock held.
+
+        ``on_applied(entries, results)`` follows each batch, ``on_restored(index)`` a snapshot that
+        replaced entries, and ``on_halt(why)`` means that this node can apply nothing more.
         """
         # The node's lock, which guards the core and all that follows.
         self._lock = lock
@@ -58,14 +60,14 @@ class Applier:
         self._on_halt = on_halt
         self.applied_index = machine.position.index
         self.milestones = Milestones()
-        self.halt = ""  # why no more entries can be applied, for a person
+        self.halt = ""  # why no more entries can be applied; "" while they can
         self._stopping = self.is_aborted = False
-        # Whether a thread uses the state machine, and whether another one is to have it next.
+        # Whether a thread owns the state machine, and whether another one is waiting for it.
         self._is_taken = False
         self._is_wanted = False
         self._is_slow = False  # until raft-applier has caught up, it alone applies
-        # An entry that may be applied in part, if any. Until raft-applier has finished it, the state
-        # machine stays taken: nobody may save half of an entry.
+        # An entry that may be partly applied, if any. The state machine stays owned until
+        # raft-applier has finished it, so that half an entry is never saved.
         self._unfinished: Sequence[Entry] = ()
         # Notified when raft-applier has work; when the state machine goes to the thread that wants
         # it.
@@ -76,14 +78,14 @@ class Applier:
 
     @property
     def has_work(self) -> bool:
-        """Whether there is something to apply, and nobody is at it."""
+        """Whether there are entries to apply and no thread is applying them."""
         is_free = not (self._is_taken or self._is_slow or self.halt)
         return is_free and self.applied_index < self._core.log.commit_index
 
     def apply_committed(self, *, may_take_long: bool = False) -> None:
-        """Apply what is committed, unless another thread does. That one then goes on with it."""
+        """Apply the committed entries, unless another thread is applying: it will pick them up."""
         if self.applied_index == self._core.log.commit_index or self._is_taken:
-            return  # as often
+            return  # the common case
         until_s = time.monotonic() + APPLY_S_MAX
         is_busy = not may_take_long and self._machine.is_busy(APPLY_S_MAX)
         bytes_max = APPLY_BYTES_MAX if may_take_long else QUICK_BYTES_MAX
@@ -107,7 +109,7 @@ class Applier:
             self._apply(entries)
 
     def _apply(self, entries: Sequence[Entry]) -> None:
-        """The caller has taken the state machine; this gives it back."""
+        """Apply ``entries``. The caller has acquired the state machine; this releases it."""
         results: Sequence[object] = ()
         machine, halt = self._machine, ""
         until_s = time.monotonic() + APPLY_S_MAX
@@ -142,7 +144,7 @@ class Applier:
                 self._halt_locked(halt)
 
     def _follow_time_locked(self) -> None:
-        """Entries may say what time it is."""
+        """Update the cluster clock from the timestamps of the applied entries."""
         self._cluster_clock.reach(self._machine.last_stamp_ms)
         self._cluster_clock.agreed_offset_ms = self._machine.clock_offset_ms
 
@@ -151,20 +153,20 @@ class Applier:
         self._on_halt(why)
 
     def stop_locked(self) -> None:
-        """Apply no more, and let ``run`` end."""
+        """Stop applying, and make ``run`` return."""
         self._stopping = True
         self._due.notify_all()
 
     def abort_locked(self) -> None:
-        """A thread has failed, perhaps within the state machine: nobody may have that any more."""
+        """Block all further use of the state machine: a thread has failed, perhaps inside it."""
         self.is_aborted = True
         self._handed_over.notify_all()
 
-    # ---- The state machine for one thread alone: to save its state, or to replace it -----------
+    # ---- Exclusive access to the state machine, to save or to replace its state ----- -----------
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """Wait until no thread applies; none does within this context. Raises StateError."""
+        """Acquire the state machine: no thread applies within this context. Raises StateError."""
         with self._lock:
             if self._is_taken:
                 self._is_wanted = True
@@ -178,12 +180,12 @@ class Applier:
         finally:
             with self._lock:
                 self._is_taken = False
-                self._due.notify()  # the others have left what was committed meanwhile
+                self._due.notify()  # entries may have been committed meanwhile
 
     def restored_locked(self, index: int) -> None:
-        """The state machine has been given a state that has reached ``index``, or has loaded one.
+        """Record that the state machine has installed or loaded a snapshot at ``index``.
 
-        The members may have agreed on things that this program does not know, as an entry may say.
+        Like an entry, a snapshot may require a newer version. The applier then halts.
         """
         self.applied_index = index
         self._follow_time_locked()
@@ -197,9 +199,9 @@ class Applier:
     # ---- Thread raft-applier -------------------------------------------------------------------
 
     def run(self, upkeep: Callable[[], float]) -> None:
-        """Apply what the other threads leave, until stopped.
+        """Apply the entries that other threads leave to this one, until stopped.
 
-        Now and then call ``upkeep``. It returns after how many seconds it is due again.
+        Also calls ``cron`` periodically, which returns the seconds until it is due again.
         """
         next_upkeep_s = 0.0
         # Another thread may still leave an unfinished entry to this one.

@@ -1,19 +1,19 @@
-"""Cluster time, which all members share. It is in milliseconds, and neither jumps nor stands still.
+"""Cluster time: a monotonic millisecond clock that all members share. It never jumps or stops.
 
 A deadline in Unix time would be as wrong as the clock of the server that set it. If that clock was
-once a year ahead, a lock would last for a year. So stamps and deadlines count in a time of the
-cluster's own. It starts as Unix time when the cluster is founded. From then on:
+once a year ahead, a lock would last for a year. So timestamps and deadlines use the cluster's own
+time. It starts as Unix time when the cluster is bootstrapped. From then on:
 
-Rule 1: it goes on by a clock that nobody can set, and that also runs while the machine sleeps.
-Rule 2: members tell each other what time it is, and the latest time is right. So a new leader goes
-on where the old one was.
-Rule 3: a server that has just started only guesses, by its wall clock. It takes over the time of
-any server that is sure. If all have just started, the median of their wall clocks decides, as soon
+Rule 1: it advances with a clock that cannot be set, and that also runs during suspend.
+Rule 2: members exchange their times, and the latest wins. So a new leader continues where the old
+one was.
+Rule 3: a server that has just started only estimates it from its wall clock, and adopts the time of
+any synchronized server. If all have just started, the median of their wall clocks decides, as soon
 as the leader has applied its log.
 Rule 4: an entry of the log says how far Unix time is ahead (``StateMachine.clock_offset_ms``). The
 median of the members' wall clocks decides that, so one wrong clock changes nothing.
 
-The safety of the log does not depend on any of this. There is no lock here: the node's guards it.
+The safety of the log does not depend on any of this. The node's lock guards this module's state.
 """
 
 from __future__ import annotations
@@ -26,12 +26,11 @@ from typing import Final, NamedTuple
 from raft.core.membership import MemberId
 from raft.core.messages import ClockReport
 
-# A wall clock that has moved by less is worth neither an entry of the log nor a message.
+# A smaller step of a wall clock causes neither a log entry nor a message.
 STEP_MS: Final = 250
-# One that differs by this much from the others' is worth a warning. It does no harm here, but may
-# elsewhere.
+# Clock skew that triggers a warning. It does no harm here, but may elsewhere.
 FAR_OFF_S: Final = 5
-# The clock that goes on while the machine sleeps, and that nobody can set. The second name is macOS'.
+# A monotonic clock that keeps running during suspend. The second name is for macOS.
 _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", None) or time.CLOCK_MONOTONIC_RAW
 
 
@@ -57,7 +56,7 @@ class _Heard(NamedTuple):
 
 
 class ClusterClock:
-    """Cluster time as this server knows it."""
+    """This server's view of cluster time."""
 
     def __init__(
         self,
@@ -68,17 +67,17 @@ class ClusterClock:
         steady: Callable[[], float] = steady_ms,
         wall: Callable[[], int] = wall_ms,
     ) -> None:
-        """The state's latest stamp, and how far Unix time is ahead by what was agreed there."""
+        """Start from the state's latest timestamp and the agreed offset of Unix time."""
         self._member_id = member_id
         self._steady = steady
         self._wall = wall
         self._last_stamp_ms = last_stamp_ms
         self.agreed_offset_ms = offset_ms  # by the entries that have been applied
-        # Cluster time minus the steady clock. While ``is_sure``, it only grows.
+        # Cluster time minus the steady clock. While ``is_synchronized``, it only grows.
         self._ahead_ms = self._guess_ms()
         self.is_sure = False
         self._heard: dict[MemberId, _Heard] = {}
-        self._told_wall_ms = 0.0  # minus the steady clock, when the others were told last
+        self._told_wall_ms = 0.0  # minus the steady clock, at the last report to the peers
 
     def _guess_ms(self) -> float:
         return max(self._last_stamp_ms, self._wall() - self.agreed_offset_ms) - self._steady()
@@ -88,12 +87,12 @@ class ClusterClock:
         return int(self._steady() + self._ahead_ms)
 
     def reach(self, stamp_ms: int) -> None:
-        """An entry with this stamp was applied, so it can't be earlier than that."""
+        """Advance the clock to at least the timestamp of an applied entry."""
         self._last_stamp_ms = max(self._last_stamp_ms, stamp_ms)
         self._ahead_ms = max(self._ahead_ms, stamp_ms - self._steady())
 
     def hear(self, report: ClockReport) -> None:
-        """Another member has said what time it is."""
+        """Handle a peer's clock report."""
         steady = self._steady()
         # The sender read both clocks at one moment, so it does not matter how long the message
         # took.
@@ -106,10 +105,10 @@ class ClusterClock:
             self.is_sure = True
 
     def lead(self, voters: Iterable[MemberId]) -> None:
-        """From now on the others go by this server's time.
+        """Make this server's time the reference for the others.
 
-        Call this only after the leader has applied its log: the stamps and ``agreed_offset_ms``
-        count.
+        Call this only after the leader has applied its log: it depends on the timestamps and on
+        ``agreed_offset_ms``.
         """
         if not self.is_sure:
             steady = self._steady()
@@ -126,7 +125,7 @@ class ClusterClock:
         return ClockReport(self._member_id, to, term, now_ms, wall, self.is_sure)
 
     def has_jumped(self) -> bool:
-        """Whether someone has set the wall clock since this was last true."""
+        """Whether the wall clock was stepped since this last returned True."""
         ahead_ms = self._wall() - self._steady()
         if abs(ahead_ms - self._told_wall_ms) < STEP_MS:
             return False
@@ -148,18 +147,18 @@ class ClusterClock:
     def _offset_of(self, heard: _Heard) -> int:
         if heard.offset_ms is not None:
             return heard.offset_ms
-        # It only guessed cluster time, so ours counts. As it is now, because ours was a guess once,
-        # too.
+        # The peer only estimated cluster time, so use ours: its current value, because ours may
+        # have been an estimate when the report arrived.
         return round(heard.wall_ms - self._ahead_ms)
 
     def ahead_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:
-        """How far these members' wall clocks are ahead of what was agreed on, as far as known."""
+        """How far these members' wall clocks are ahead of the agreed Unix time, where known."""
         offsets_ms = self.offsets_ms(members)
         return {member_id: ms - self.agreed_offset_ms for member_id, ms in offsets_ms.items()}
 
     @property
     def trouble(self) -> str:
-        """The fault of this machine's wall clock, for a person; "" if it has none."""
+        """A warning if this machine's wall clock is skewed; otherwise ""."""
         ahead_s = self.ahead_ms([])[self._member_id] / 1000
         if not self.is_sure or abs(ahead_s) < FAR_OFF_S:
             return ""

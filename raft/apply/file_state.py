@@ -1,19 +1,19 @@
-"""A small state, saved as a whole in one file.
+"""A state machine for small states, saved whole in one file.
 
-``State`` is what the program writes, three methods. ``StateFile`` makes a ``StateMachine`` of it. A
-state that takes seconds to save, or gigabytes, is better a StateMachine of its own, which can save
-only what has changed.
+The application implements the three methods of ``State``, and ``StateFile`` adapts it to
+``StateMachine``. A state that has gigabytes, or takes seconds to save, should implement
+``StateMachine`` itself, which can save incrementally.
 
 The file ``state`` in the node's directory, which is also what another node is sent:
 
     checksum        BLAKE2b of what follows
-    protocol        "RAFT", the protocol that the members have agreed on, how many parts
-                    of long commands follow; each of them behind its length
+    protocol        "RAFT", the protocol that the members have agreed on, how many chunks
+                    of long commands follow; each prefixed with its length
     position        index, term, index of the membership, length of the membership; the membership
     state           what ``State.save`` returned
 
-Until the members have agreed on a protocol, the second row is missing, so that older versions can read
-the file. It is replaced whole: a crash leaves the old file or the new one.
+Until the members have agreed on a protocol, the second section is omitted, so that older versions
+can read the file. It is replaced atomically: a crash leaves the old file or the new one.
 """
 
 from __future__ import annotations
@@ -48,26 +48,26 @@ _LENGTH: Final = struct.Struct(">I")
 
 
 class State(Protocol):
-    """The replicated state, as the program sees it.
+    """The replicated state, implemented by the application.
 
-    Its methods are called by one thread at a time. ``Replica.read`` looks at it between them.
+    Its methods are called by one thread at a time. ``Replica.read`` runs between them.
     """
 
     def apply(self, command: bytes) -> object:
         """Change the state, and return what ``Replica.propose`` is to return.
 
-        Every node calls this with the same commands in the same order, and has to come to the same
-        state: so it must not look at a clock, a file or a random number. What the command needs of
-        them has to be in the command.
+        Every node calls this with the same commands in the same order and must reach the same
+        state. So it must be deterministic: no clocks, files or random numbers. Put such inputs in
+        the command.
 
         If this raises an exception, so does ``propose``. The state counts as it is left.
         """
 
     def save(self) -> bytes:
-        """All of the state. The node does nothing else meanwhile, so make it quick."""
+        """Serialize the whole state. The node does nothing else meanwhile, so make it quick."""
 
     def load(self, data: bytes) -> None:
-        """Become the state that ``save`` returned, on this node or another."""
+        """Replace the state with one that ``save`` returned, on this node or another."""
         if data:
             raise NotImplementedError(f"{type(self).__name__} needs a method load(self, data)")
 
@@ -89,7 +89,7 @@ class _Saved(NamedTuple):
 
 
 class StateFile(StateMachine):
-    """A ``State`` with its file."""
+    """Adapts a ``State`` to ``StateMachine``, and persists it in one file."""
 
     def __init__(self, directory: Path, state: State) -> None:
         """Load what was saved there. Raises StateError if that is damaged, OSError, or what ``state`` does."""
@@ -104,11 +104,13 @@ class StateFile(StateMachine):
             self.position = saved.position
             self._load(saved)
         else:
-            state.load(self._saved())  # or a bug in them would end all nodes at their first save
+            state.load(
+                self._saved()
+            )  # or a bug in these methods would crash all nodes at their first save
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """To look at the state, or to change it."""
+        """Hold the lock for reading or changing the state."""
         with self._lock:
             self._holder = threading.get_ident()
             try:
@@ -185,18 +187,18 @@ class StateFile(StateMachine):
 
     @property
     def received_path(self) -> Path:
-        """Where a state that another node sent is written before it takes the place of this one."""
+        """The temporary path of a received snapshot, until it is installed."""
         return self._path.with_suffix(".received")
 
     def install(self, data: bytes) -> None:
-        """Make the file at ``received_path`` this node's, and its state this one."""
+        """Install the received snapshot: rename its file into place, and load ``data``."""
         self._replace_with(self.received_path)
         with self.held():
             self._load(_decode(data))
 
 
 class FileReader:
-    """The saved state, for another node."""
+    """Reads the saved state as a snapshot for another node."""
 
     def __init__(self, data: bytes) -> None:
         self._data: bytes | None = data
@@ -213,7 +215,7 @@ class FileReader:
 
 
 class FileWriter:
-    """A state that another node sends; in memory until it is complete."""
+    """Receives a snapshot from another node, buffering it in memory until it is complete."""
 
     def __init__(self, machine: StateFile) -> None:
         self._machine = machine
@@ -241,7 +243,7 @@ class FileWriter:
 
 
 def without_state(position: Snapshot) -> bytes:
-    """The file of a node that knows only its position."""
+    """Encode a state file that has a position but no data."""
     return b"".join(_encode(position, 1, (), b""))
 
 

@@ -1,12 +1,12 @@
-"""Do all nodes hold the same state? Their hashes are compared while they run.
+"""Corruption check: compares the state hashes of all nodes at run time.
 
-All state machines apply the same entries, so they must agree. If one does not, there is a bug, or a
-machine with bad memory, and its clients would read wrong data. The leader asks every node for the
-hash of its state at one index; each answers when it has applied that index. If a majority of the
-voters agrees, a node that differs stops serving, and that may be the leader itself. If no majority
-agrees, nobody can be believed, so the leader stops serving. A witness has no state, and does not count.
+All state machines apply the same entries, so they must agree. If one does not, there is a bug or
+bad memory, and its clients would read wrong data. The leader requests every node's state hash at
+one index; each replies once it has applied that index. If a majority of the voters agrees, a node
+that differs stops serving, even the leader. If no majority agrees, no state can be trusted, so the
+leader stops serving. A witness has no state and does not count.
 
-No I/O, no clock. ``raft/driver/cron.py`` asks the questions, and the caller holds the node's lock.
+No I/O, no clock. ``raft/driver/cron.py`` starts each check, and the caller holds the node's lock.
 """
 
 from __future__ import annotations
@@ -18,27 +18,29 @@ from raft.core.messages import HashReport
 
 
 class StateAudit:
-    """One node's part in the comparison."""
+    """One node's side of the state hash comparison."""
 
     def __init__(self, me: MemberId) -> None:
         self._me = me
         self.trouble = ""  # why this node must not serve; set once
         self.finding = ""  # on the leader: whose states differ
         self.question: HashReport | None = None  # the leader's latest, not answered yet
-        self._own = (0, 0)  # (index, hash) of this node's last question or answer
-        self._answers: dict[MemberId, int] = {}  # on the leader: hashes for its last question
+        self._own = (0, 0)  # (index, hash) of this node's last request or reply
+        self._answers: dict[
+            MemberId, int
+        ] = {}  # on the leader: hashes received for its last request
 
     def ask(
         self, term: int, peers: Iterable[MemberId], index: int, state_hash: int
     ) -> list[HashReport]:
-        """For the leader: the question to every peer."""
+        """On the leader: start a check, and return the request for each peer."""
         self.question = None
         self._own = (index, state_hash)
         self._answers = {self._me: state_hash}
         return [HashReport(self._me, peer, term, index, state_hash, False) for peer in peers]
 
     def answer(self, applied_index: int, hash_there: int | None) -> list[HashReport]:
-        """For a follower: the answer, once it has applied the index in question.
+        """On a follower: return the reply, once the requested index is applied.
 
         ``hash_there`` is None if it does not know the hash there any more.
         """
@@ -55,7 +57,7 @@ class StateAudit:
     def on_report(
         self, report: HashReport, membership: Membership, *, leads: bool
     ) -> list[HashReport]:
-        """Take in a peer's report of the present term. Look at ``trouble`` afterwards."""
+        """Handle a peer's report of the current term. Check ``halt_reason`` afterwards."""
         if leads:
             return self._on_answer(report, membership.full)
         if report.is_verdict:
@@ -67,7 +69,7 @@ class StateAudit:
     def _on_answer(self, report: HashReport, membership: Membership) -> list[HashReport]:
         index = self._own[0]
         if report.applied_index != index:
-            return []  # an answer to an older question
+            return []  # a reply to an older request
         self._answers[report.sender] = report.state_hash
         if len(set(self._answers.values())) == 1:
             if len(self._answers) == len(membership.members):

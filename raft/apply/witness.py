@@ -1,21 +1,28 @@
-"""A witness: a voter that keeps the newest log, and has no state.
+"""Witness: a voter that stores the tail of the log, but no state.
 
-It is for two good machines and a small one. It stores, acknowledges and votes like any voter. So what
-one *full* server and the witness hold survives the death of that server. It applies nothing, so it needs
+It is for two good machines and a small one. It stores, acknowledges and votes like any voter. So
+what
+one *full* server and the witness hold survives the death of that server. It applies nothing, so it
+needs
 little memory, and it can neither serve callers nor send a state.
 
-Rule 1: it may stand and win, because it may have the longest log (paper 5.4.1). It leads only to give
-the others what they lack, and hands over as soon as one has all (``Leadership.successor``).
-Rule 2: nobody hands the leadership to it, and nobody names it as the leader (``RaftCore.leader``).
-Rule 3: it is sent the position of a state instead of the state, and sends neither.
+Rule 1: it may campaign and win, because it may have the longest log (paper 5.4.1). It leads only to
+bring the others up to date, and transfers leadership as soon as one is
+(``Leadership.pick_witness_successor``).
+Rule 2: leadership is never transferred to it, and it is never named as the leader
+(``RaftCore.leader``).
+Rule 3: it receives only the position of a snapshot, not its data, and sends neither.
 Rule 4: a cluster has at most one, and always a full voter with all that is committed
-(``Membership.objection_to``, ``RaftCore.change_membership``).
+Rule 4: a cluster has at most one, and always a full voter with all that is committed
+(``Membership.reason_not_to_add``, ``RaftCore.change_membership``).
 Rule 5: it keeps a long log, and drops none of it while no full server leads.
-Rule 6: it never sets the cluster's time: it has not applied how far Unix time is ahead. Nor does a leader guess
+Rule 6: it never sets the cluster's time: it has not applied how far Unix time is ahead. Nor does a
+leader guess
 that time by its clock, which on a small machine may have no battery.
 Rule 7: its directory says that it is a witness. The membership can't: a change may leave it out.
 
-If a full server dies while the other one lacks more than the witness's log holds, nothing is served until
+If a full server dies while the other one lacks more than the witness's log holds, nothing is served
+until
 the first one is back. Nothing is lost.
 """
 
@@ -50,7 +57,7 @@ class _Nothing(State):
 
 
 class WitnessMachine(StateFile):
-    """Skips each entry, and saves only how far it is."""
+    """The state machine of a witness: skips every entry, and saves only its position."""
 
     def __init__(self, directory: Path) -> None:
         """Raises StateError or OSError."""
@@ -68,7 +75,7 @@ class WitnessMachine(StateFile):
 
 
 class _PositionWriter(FileWriter):
-    """Takes no whole state, which a leader may send once it has removed this witness."""
+    """Rejects a full snapshot, which a leader may send once it has removed this witness."""
 
     def write(self, data: bytes) -> None:
         if self.received_bytes + len(data) > POSITION_BYTES_MAX:
@@ -77,5 +84,5 @@ class _PositionWriter(FileWriter):
 
 
 def position_reader(position: Snapshot) -> FileReader:
-    """What a witness is sent instead of the state at this position."""
+    """The snapshot for a witness: the position without the state."""
     return FileReader(without_state(position))

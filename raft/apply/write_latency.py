@@ -1,4 +1,4 @@
-"""Where the time of a slow write went."""
+"""Breaks the latency of a slow write down into queueing, disk, replication and apply."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ MILESTONES_MAX: Final = 1024  # batches that are remembered, of each kind
 
 
 class Phases(NamedTuple):
-    """The parts of the time that a write took, in seconds."""
+    """The time that a write spent in each phase, in seconds."""
 
-    queue: float  # until its turn to be written came
+    queue: float  # until its write began
     disk: float  # until it was on this node's disk
     majority: float  # until it was committed
     apply: float  # until the state machine had done it
 
 
 class Milestones:
-    """Noted once for each batch, without a lock: a wrong figure now and then does no harm."""
+    """Timestamps of recent batches. Lock-free: an occasional wrong figure does no harm."""
 
     def __init__(self) -> None:
         # The last index of each batch; then when its write began and ended, or when it was applied.
@@ -36,7 +36,7 @@ class Milestones:
         self._committed.append((index, time.monotonic()))
 
     def phases(self, index: int, began_s: float, ended_s: float) -> Phases | None:
-        """Where the time of entry ``index`` went; None if that is forgotten, or it is an older entry."""
+        """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""
         write = next((row for row in list(self._written) if row[0] >= index), None)
         commit = next((row for row in list(self._committed) if row[0] >= index), None)
         if write is None or commit is None or write[1] < began_s:

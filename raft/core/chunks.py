@@ -1,25 +1,25 @@
-"""Long commands as short entries, and how every server joins them.
+"""Splits long commands into short log entries (chunks), and reassembles them.
 
-As one entry, a command of 60 MiB would fill a link for seconds, and all later entries would wait. So
-its bytes go into the log first, in *parts* that change nothing. An *end* then stands in the command's
-place. Whoever applies the end joins the parts, and the state machine sees one command at that index.
+As one entry, a command of 60 MiB would fill a link for seconds and block all later entries. So its
+bytes are logged first, in *chunks* that change nothing. An *end marker* then stands for the
+command. Applying the marker joins the chunks, and the state machine sees one command at that index.
 
-The long commands of one write share a random id, and count as one row of bytes. An entry of the kind
-PART begins with a header (big-endian):
+The long commands of one write share a random id, and form one byte stream. An entry of the kind
+CHUNK begins with a header (big-endian):
 
     u8 type    u64 id    u32 offset    u32 size       then
-    DATA                 of its bytes  of the row     the bytes
-    END                  of a command  of a command   u64: the time for it; 0: as it says itself
-    DROP                 0             0              nothing: nobody goes on with this write
+    DATA                 of its bytes  of the stream  the bytes
+    END                  of a command  of a command   u64: its timestamp; 0: keep its own
+    DROP                 0             0              nothing: the write is abandoned
 
-Rule 1: a part counts only if it begins where the last one ended. So it does no harm if it comes twice,
-or late. An end does the command, so it is proposed once, like any command.
-Rule 2: the parts of writes that have begun belong to the state: they are saved and sent with it. So
-the log may be cut anywhere.
-Rule 3: what is joined depends on the entries alone, not on how many are applied at a time. The limit
-of memory too is the same on all servers.
-Rule 4: an entry changes the parts only after the state machine has applied it. A program that stops
-at a command which it does not know leaves them for its successor.
+Rule 1: a chunk counts only if it starts where the last one ended, so duplicate and late chunks are
+harmless. An end marker executes the command, so it is proposed once, like any command.
+Rule 2: the chunks of incomplete writes are part of the state, and are saved and sent with it. So
+the log may be compacted anywhere.
+Rule 3: reassembly depends only on the entries, not on how they are batched. The memory limit is the
+same on all servers, too.
+Rule 4: an entry changes the buffered chunks only after the state machine has applied it. A version
+that halts at an unknown command leaves them intact for the next version.
 
 No I/O. ``raft/requests/chunked_writes.py`` proposes these entries.
 """
@@ -35,32 +35,33 @@ from typing import Final
 
 from raft.core.entries import Entry, EntryKind, Part
 
-# Of all writes that have begun. A write that would exceed it is not kept. Part of the protocol.
+# Total size of all incomplete writes. A write that would exceed it is refused. Part of the
+# protocol.
 BEGUN_BYTES_MAX: Final = 256 << 20
 
 _HEADER: Final = struct.Struct(">BQII")
 _TIME: Final = struct.Struct(">Q")
 _DATA, _END, _DROP = range(3)
-NAME_BYTES: Final = _HEADER.size  # no two parts that are kept begin with the same
+NAME_BYTES: Final = _HEADER.size  # a prefix of this length is unique among buffered chunks
 
 
 class Outcome(Enum):
-    """The result of an entry of the kind PART that is no command."""
+    """The result of applying a CHUNK entry that executes no command."""
 
-    KEPT = auto()  # its bytes are kept, since now or from before
-    REFUSED = auto()  # a part has no room, or those before it are missing
-    MISSING = auto()  # an end lacks its parts, so the command is not done
+    KEPT = auto()  # the chunk is buffered, or already was
+    REFUSED = auto()  # over the memory limit, or earlier chunks are missing
+    MISSING = auto()  # an end marker lacks its chunks, so the command is not executed
 
 
-# ---- Cutting -----------------------------------------------------------------------------------
+# ---- Splitting ---------------------------------------------------------------------------------
 
 
 def cut(
     write_id: int, commands: Sequence[bytes], long_bytes: int, part_bytes: int
 ) -> tuple[Iterator[Part], list[bytes]]:
-    """The parts of the commands above ``long_bytes``; and all commands, with ends in their place."""
+    """Return the chunks of commands over ``long_bytes``, and the commands with end markers."""
     rest: list[bytes] = []
-    row: list[tuple[int, memoryview]] = []  # the long ones, each behind its offset
+    row: list[tuple[int, memoryview]] = []  # (offset, bytes) of each long command
     size_bytes = 0
     for command in commands:
         if len(command) <= long_bytes:
@@ -78,24 +79,24 @@ def cut(
 
 
 def with_time(part: Part, now_ms: int) -> Part:
-    """The same entry. If it is an end, its command is to say that it is this time."""
+    """Set the timestamp of an end marker's command. Other chunks are returned unchanged."""
     return Part(part[: _HEADER.size] + _TIME.pack(now_ms)) if part[0] == _END else part
 
 
 def drop(write_id: int) -> Part:
-    """The entry that frees the parts of this write."""
+    """The entry that frees the chunks of this write."""
     return Part(_HEADER.pack(_DROP, write_id, 0, 0))
 
 
 def check(data: bytes) -> None:
-    """Raise ValueError unless ``data`` can be that of an entry of the kind PART."""
+    """Raise ValueError unless ``data`` is valid for a CHUNK entry."""
     more_bytes = len(data) - _HEADER.size
     if more_bytes < 0:
-        raise ValueError("a part's header is cut short")
+        raise ValueError("a chunk's header is cut short")
     kind, _, offset, size_bytes = _HEADER.unpack_from(data)
     is_data = kind == _DATA and 0 < more_bytes <= size_bytes - offset
     if not is_data and (kind, more_bytes) not in ((_END, _TIME.size), (_DROP, 0)):
-        raise ValueError(f"a part of type {kind} with {more_bytes} bytes at {offset}")
+        raise ValueError(f"a chunk of type {kind} with {more_bytes} bytes at {offset}")
 
 
 # ---- Joining -----------------------------------------------------------------------------------
@@ -103,7 +104,7 @@ def check(data: bytes) -> None:
 
 @dataclass(slots=True)
 class _Begun:
-    """A write of which some parts have come."""
+    """A write of which some chunks have been applied."""
 
     size_bytes: int
     received_bytes: int = 0
@@ -111,19 +112,21 @@ class _Begun:
 
 
 class Parts:
-    """The parts that wait for their ends. One thread at a time applies; any may ask how much is there."""
+    """Buffers chunks until their end marker. One thread applies; any may call ``progress``."""
 
     def __init__(self, saved: Iterable[bytes] = ()) -> None:
-        """Go on with what ``saved`` has returned. Raises ValueError if that is something else."""
+        """Resume from the result of ``saved``. Raises ValueError if that is malformed."""
         self._begun: dict[int, _Begun] = {}
-        self._joined: Entry | None = None  # while the state machine applies it, in several goes
+        self._joined: Entry | None = (
+            None  # cached while the state machine applies it in several calls
+        )
         for data in saved:
             check(data)
             if data[0] != _DATA or self._take(data, None) is not Outcome.KEPT:
-                raise ValueError("a part does not follow the one before it")
+                raise ValueError("a chunk does not follow the one before it")
 
     def saved(self) -> list[bytes]:
-        """All parts, to be saved with the state. Nothing is copied. They may be sorted."""
+        """All buffered chunks, to be saved with the state. Not copied. They may be sorted."""
         return [data for begun in self._begun.values() for data in begun.parts]
 
     def progress(self) -> dict[int, int]:
@@ -136,7 +139,7 @@ class Parts:
         apply: Callable[[Sequence[Entry]], Sequence[object]],
         stamped: Callable[[bytes, int], bytes],
     ) -> Sequence[object]:
-        """The results of the first entries. The two functions are those of ``StateMachine``."""
+        """Apply a prefix of ``entries`` and return its results, using ``StateMachine``'s methods."""
         # An end needs all entries before it, so it is the first of a call (rule 3).
         others = takewhile(lambda entry: not _is_end(entry), entries[1:])
         results = [*apply([self.joined(entries[0], stamped), *others])]
@@ -146,7 +149,7 @@ class Parts:
         return results
 
     def joined(self, entry: Entry, stamped: Callable[[bytes, int], bytes]) -> Entry:
-        """The next entry as the state machine sees it: for an end that has its parts, the command."""
+        """The next entry as the state machine sees it: a complete end marker becomes its command."""
         if not _is_end(entry):
             return entry
         if self._joined is None:
@@ -169,7 +172,7 @@ class Parts:
         return begun is not None and begun.received_bytes == begun.size_bytes
 
     def _take(self, data: bytes, result: object) -> object:
-        """The state machine has applied this entry, with this result. Returns the proposer's."""
+        """Update the buffers after an entry was applied, and return the proposer's result."""
         kind, write_id, offset, size_bytes = _HEADER.unpack_from(data)
         if kind == _DATA:
             return self._keep(data, write_id, offset, size_bytes)

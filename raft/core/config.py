@@ -13,21 +13,24 @@ TICK_S: Final = 0.01
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """Give the same to every node of a cluster.
+    """A node's timeouts and modes. Use the same values on every node of a cluster.
 
-    ``heartbeat_interval_s``: how often a leader shows that it lives.
+    ``heartbeat_interval_s``: how often the leader sends heartbeats.
 
     ``election_timeout_min_s``, ``election_timeout_max_s``: a follower that hears no leader for this
     long, chosen at random between the two, stands for election. If the leader's process has died,
     which its port shows, that takes less than a second instead.
 
-    ``async_replication``: blind writes (``RaftNode.propose_later``) are done when the leader's own disk
-    has them: faster, but lost if the leader is. ``Replica`` makes no blind writes.
+    ``async_replication``: writes with ``ack_before_apply`` (``RaftNode.propose_later``) are
+    acknowledged once on the leader's disk: faster, but lost if the leader is. ``Replica`` makes no
+    such writes.
 
-    ``lease_reads``: reads need no message to the others, but may be stale if clocks run at different
+    ``lease_reads``: reads need no message to the others, but may be stale if clocks run at
+    different
     rates, or the leader's process is suspended.
 
-    ``log_bytes_max``: the size of the log on disk. The state is saved, and the log compacted, at half of
+    ``log_bytes_max``: the size of the log on disk. The state is saved, and the log compacted, at
+    half of
     it at the latest.
 
     ``program``: the entries that the state machine understands (see ``StateMachine.level``).
@@ -42,7 +45,7 @@ class NodeConfig:
     program: Program = ANY_PROGRAM
 
     def in_ticks(self) -> RaftConfig:
-        """The same for the core. Raises ValueError if the times don't fit each other."""
+        """Convert to the core's config. Raises ValueError if the timeouts are inconsistent."""
         return RaftConfig(
             heartbeat_ticks=max(1, round(self.heartbeat_interval_s / TICK_S)),
             election_ticks_min=round(self.election_timeout_min_s / TICK_S),

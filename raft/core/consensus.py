@@ -7,19 +7,21 @@ pages that they follow.
 Calls and messages go in, values come out:
 
     tick()               time has passed      ready()                     write this, then send that
-    step(message)        a peer has spoken    leadership.append_for(x)    the next append to x
+    step(message)        a message arrived    leadership.append_for(x)    the next append to x
     propose(payloads)    clients write        entries_to_apply(first)     what is committed
     read_index()         a client reads       leadership.confirmed_round  which reads may go on
 
 Parts of the core with a subject of their own have their own files: ``raft/core/leadership.py`` (the
-leader's side of replication), ``raft/core/log.py``, ``raft/core/election_timer.py``, ``raft/core/learners.py``.
+leader's side of replication), ``raft/core/log.py``, ``raft/core/election_timer.py``,
+``raft/core/learners.py``.
 ``raft/apply/witness.py`` explains what is special about a witness; skip that at first.
 
-Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks, chance is
-the ``random.Random`` that the core is given. So the same calls always have the same results.
-Rule 2: a server keeps its word after a crash. Whatever a message claims (a term, a vote, an entry)
-has to be on disk before the message leaves. ``ready`` gives both together, and ``advance`` says
-that the write is durable. The server counts its own vote, and its own copy of an entry, only then.
+Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks, and
+randomness comes from the ``random.Random`` passed in. So the core is deterministic.
+Rule 2: a server keeps its promises after a crash. Whatever a message claims (a term, a vote, an
+entry) must be on disk before the message is sent. ``ready`` returns both together, and ``advance``
+reports that the write is durable. The server counts its own vote, and its own copy of an entry,
+only then.
 Rule 3: an assertion that fails means a bug of ours or a broken disk. The node must stop.
 
 Read on in ``raft/driver/driver.py``, which does what the core decides.
@@ -56,7 +58,7 @@ from raft.core.ready import RaftConfig, Ready, Role
 
 
 class RaftCore:
-    """One server's part in Raft."""
+    """The Raft state machine of one server."""
 
     def __init__(
         self,
@@ -75,7 +77,7 @@ class RaftCore:
         self.config = config
         self.is_witness = is_witness
         # Persistent state (paper figure 2). ``ready`` hands out every change of it.
-        assert log.last_term <= hard_state.term, "a log of a term that nobody has heard of"
+        assert log.last_term <= hard_state.term, "the log's term is ahead of the hard state"
         self.term, self.voted_for = hard_state
         self.log = log
         self._saved_hard_state = hard_state
@@ -96,26 +98,26 @@ class RaftCore:
         self.room = Room.PLENTY
         self._notices: list[str] = []
         self.leadership = Leadership(member_id, config, log, self._notices)
-        self.leaders_commit_index = 0  # as this follower was told last
-        self.has_refused = False  # the last append: its log does not meet the leader's yet
+        self.leaders_commit_index = 0  # as last received by this follower
+        self.has_refused = False  # its log does not match the leader's yet
         # Left from earlier leaderships: how far the last one had committed, and its term. A
         # server that voted for itself before it was started may have led.
         self.led_commit_index = 0
         self._led_term = self.term if self.voted_for == member_id else 0
-        # On the way to the disk.
+        # Pending for the next Ready.
         self._messages: list[Message] = []
         self._log_base: tuple[int, int] | None = None
         self._ready_out: Ready | None = None
-        self.truncated_count = 0  # entries that this server ever had to give up
+        self.truncated_count = 0  # total entries rolled back on this server
 
     # ---- Time ----------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """One tick has passed."""
+        """Advance the logical clock by one tick."""
         if self.role is Role.LEADER:
             self._tick_leader()
         elif self._timer.tick():
-            # Even if no campaign follows: a silent leader is owed no loyalty (thesis 4.2.3).
+            # Even if no campaign follows: a silent leader no longer blocks votes (thesis 4.2.3).
             self.leader_id = None
             if not self._memberships.may_stand(self.log.commit_index):
                 if not self.is_removed:
@@ -139,7 +141,7 @@ class RaftCore:
                 self._propose_membership(changed)
 
     def hear_bytes(self, member_id: MemberId) -> bool:
-        """Some of a long message has arrived, which is a sign of life. True: it is the leader's."""
+        """Count a partly received message as a sign of life. True if it is from the leader."""
         self.leadership.hear(member_id)
         if self.role is not Role.FOLLOWER or self.leader_id != member_id:
             return False
@@ -147,10 +149,10 @@ class RaftCore:
         return True
 
     def leader_died(self, member_id: MemberId) -> None:
-        """There is evidence that this member's process is gone, not merely silent.
+        """Handle evidence that this member's process is dead, not merely silent.
 
-        If it led, this server soon stands for election, and no longer holds others to that leader.
-        If the evidence is wrong, that costs an election and no safety.
+        If it was the leader, this server campaigns soon, and grants votes to others again. Wrong
+        evidence costs an election, but not safety.
         """
         if self.role is not Role.LEADER and self.leader_id == member_id:
             self.leader_id = None
@@ -162,7 +164,7 @@ class RaftCore:
     # ---- Messages ------------------------------------------------------------------------------
 
     def step(self, message: Message) -> None:
-        """Take in a message from a peer. Raises ImpossibleMessageError."""
+        """Process a message from a peer. Raises ImpossibleMessageError."""
         if message.term > self.term:
             if not self._accept_newer_term(message):
                 return
@@ -188,7 +190,7 @@ class RaftCore:
                 raise TypeError(f"not a message for the core: {message}")
 
     def _accept_newer_term(self, message: Message) -> bool:
-        """Move to the message's term if it has the right to move us; False: ignore it."""
+        """Adopt the message's newer term where the rules allow. False: ignore the message."""
         match message:
             case VoteRequest() if self._hears_leader and not message.transfer:
                 # A leader that works must not be disturbed (thesis 4.2.3). The server that asks may
@@ -196,7 +198,7 @@ class RaftCore:
                 self.leadership.tell_outsider(message.sender)
                 return False
             case VoteRequest(pre_vote=True) | VoteReply(pre_vote=True, granted=True):
-                return True  # a term that is only asked about; ours stays
+                return True  # a pre-vote's term is hypothetical; ours stays
             case AppendEntries() | SnapshotChunk() | PayloadPiece():
                 self._become_follower(message.term, message.sender)
             case _:
@@ -204,7 +206,7 @@ class RaftCore:
         return True
 
     def silent_ticks(self, member_id: MemberId) -> int | None:
-        """How long ago this server heard that one; None: a follower hears only its leader."""
+        """Ticks since that member was heard from; None if untracked (followers track the leader)."""
         if self.role is Role.LEADER:
             progress = self.leadership.progress.get(member_id)
             return None if progress is None else self.leadership.now_ticks - progress.heard_ticks
@@ -244,7 +246,7 @@ class RaftCore:
         if self.role is Role.LEADER:
             self._timer.restart()
             self.led_commit_index = self.log.commit_index
-            # The driver tells those who wait for writes and reads.
+            # The driver fails the pending writes and reads.
             self.leadership = Leadership(self.member_id, self.config, self.log, self._notices)
         self.role = Role.FOLLOWER
         self.leader_id = leader_id
@@ -253,8 +255,8 @@ class RaftCore:
     def _campaign(self, *, pre_vote: bool, transfer: bool = False, needs_all: bool = False) -> None:
         """Ask for votes. With ``pre_vote`` only ask whether an election could be won (thesis 9.6).
 
-        Without that question, a server that was cut off would come back with a higher term, and
-        depose a leader that works. With ``needs_all`` one voter is enough to prevent the election.
+        Without pre-vote, a partitioned server would come back with a higher term and depose a
+        healthy leader. With ``unanimous``, a single voter can prevent the election.
         """
         self._votes = {}
         self._needs_all = needs_all
@@ -269,9 +271,9 @@ class RaftCore:
             self.role = Role.CANDIDATE
             self.term += 1
             self.voted_for = self.member_id  # counted in ``advance``, when it is on disk
-            # The timeout is not put off, as by a vote for another. If messages are slow and come in
-            # bursts, two candidates would begin to count at the same moment, again and again, and
-            # split the votes.
+            # Unlike a vote for another server, this does not reset the timer. If messages are slow
+            # and bursty, two candidates would restart their timers together, again and again, and
+            # split the vote.
             self._timer.voted()
         self._ask_voters(pre_vote=pre_vote, transfer=transfer)
 
@@ -354,19 +356,19 @@ class RaftCore:
 
     @property
     def serving_id(self) -> MemberId | None:
-        """The leader, as far as this server knows, unless that is a witness, which serves nobody."""
+        """The known leader's id; None if that is a witness, which serves no requests."""
         witness_id = self.member_id if self.is_witness else self.membership.witness_id
         return None if self.leader_id == witness_id else self.leader_id
 
     @property
     def leader(self) -> Member | None:
-        """The same as a member."""
+        """The member with ``serving_id``, if any."""
         serving_id = self.serving_id
         return None if serving_id is None else self.membership.get(serving_id)
 
     @property
     def leads(self) -> bool:
-        """Whether this server leads, and is there for callers."""
+        """Whether this server is the leader and serves requests, which a witness does not."""
         return self.role is Role.LEADER and not self.is_witness
 
     def not_leader(self) -> NotLeaderError | NoLeaderError:
@@ -377,7 +379,7 @@ class RaftCore:
         return NotLeaderError(leader)
 
     def give_way(self) -> None:
-        """Stop leading; another may, and this server again later."""
+        """Stop leading. This server may be elected again."""
         if self.role is Role.LEADER:
             self._become_follower(self.term, None)
 
@@ -409,9 +411,8 @@ class RaftCore:
             self._refuse_append(message, index, log.term_at(index))
             return
         self._merge(message.entries)
-        # The logs are known to agree up to here. Later entries of ours may differ from the
-        # leader's, so it is not committed, whatever the leader's commit index says (paper figure
-        # 2).
+        # The logs are known to match up to here. Our later entries may differ from the leader's, so
+        # they are not committed, whatever the leader's commit index says (paper figure 2).
         last_verified = message.prev_index + len(message.entries)
         self._commit_to(min(message.commit_index, last_verified))
         if message.entries or message.round:
@@ -557,8 +558,8 @@ class RaftCore:
         A new member starts as a learner and gets its vote by itself (``raft/core/learners.py``). A
         removed one gets the log for a while longer, to learn of it; its id never comes back.
 
-        Raises NotLeaderError, NoLeaderError or BusyError. ``Membership`` knows the objections that
-        no time cures.
+        Raises NotLeaderError, NoLeaderError or BusyError. ``Membership`` checks for the changes
+        that are permanently invalid.
         """
         before = self.membership
         assert changed != before
@@ -571,7 +572,7 @@ class RaftCore:
         if not self.leads:
             raise self.not_leader()
         if not self._may_change_membership:
-            raise BusyError("another change is under way; try again")
+            raise BusyError("another change is in progress; try again")
         # Without a majority the change could neither be committed nor taken back.
         answering = self.leadership.answering
         if not changed.has_quorum(answering):
@@ -640,7 +641,7 @@ class RaftCore:
         self._go_on_with_transfer()
 
     def _go_on_with_transfer(self) -> None:
-        """Tell the target to campaign, once everything is committed and the target has it all."""
+        """Send TimeoutNow once everything is committed and the transferee has the whole log."""
         if self.is_witness:
             if (successor := self.leadership.successor()) is not None:
                 self._messages.append(TimeoutNow(self.member_id, successor, self.term))
@@ -659,7 +660,7 @@ class RaftCore:
 
     @property
     def may_drop_log(self) -> bool:
-        """Not on a witness while no full server leads: the others may need all that it has."""
+        """False on a witness while no full server leads: the others may need its whole log."""
         return not self.is_witness or self.serving_id is not None
 
     def compacted_to(self, first_index: int) -> None:
@@ -669,10 +670,7 @@ class RaftCore:
         self.leadership.compacted()
 
     def membership_at(self, index: int) -> tuple[int, Membership]:
-        """The membership at a committed ``index``, to be saved with the state there.
-
-        Behind the index of the entry that brought it.
-        """
+        """Return (index of its entry, membership) as of the committed ``index``, for a snapshot."""
         assert self.log.first_index - 1 <= index <= self.log.commit_index
         return self._memberships.at(index)
 
@@ -696,7 +694,7 @@ class RaftCore:
             )
 
     def restore(self, snapshot: Snapshot) -> None:
-        """This server's durable state is now one that it was sent, which covers ``snapshot.index``.
+        """Adopt a received snapshot that is now this server's durable state.
 
         A log that agrees with the state is kept (paper figure 13, step 6). Any other is emptied: in
         memory now, on disk with the next Ready. If as much was committed here meanwhile, nothing
@@ -713,8 +711,8 @@ class RaftCore:
             commit_index = self.log.commit_index
             self.truncated_count += max(0, self.log.last_index - index)
             if self.log.last_index > commit_index and self.log.last_term == self._led_term:
-                # These entries it took from clients as a leader, and had no majority for. Some of
-                # them may have been committed by the next leader, and be part of the state.
+                # It accepted these entries as leader, without reaching a majority. The next leader
+                # may have committed some of them, so they may be part of the snapshot.
                 uncommitted = self.log.last_index - commit_index
                 self._notices.append(f"rolled back entries={uncommitted} at most")
             self.log.reset(index, term)
@@ -727,7 +725,7 @@ class RaftCore:
 
     @property
     def has_ready(self) -> bool:
-        """Whether ``ready`` would give something."""
+        """Whether ``ready`` would return a Ready."""
         return self._ready_out is None and (
             bool(self._messages)
             or self.log.has_unwritten
@@ -737,7 +735,7 @@ class RaftCore:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a Ready is out and has not come back by ``advance``."""
+        """Whether a Ready is outstanding, awaiting ``advance``."""
         return self._ready_out is not None
 
     @property
@@ -789,12 +787,12 @@ class RaftCore:
         return entries
 
     def applied_to(self, index: int) -> None:
-        """The state machine has applied ``index``, so the log may let go of memory before it."""
+        """Record that ``index`` is applied, so that earlier entries may be evicted from memory."""
         assert index <= self.log.commit_index
         self.log.trim(index)
 
     def take_notices(self) -> list[str]:
-        """News for an operator since the last call."""
+        """Return and clear the messages for the operator's log."""
         notices = self._notices[:]
         self._notices.clear()
         return notices

@@ -1,24 +1,23 @@
-"""When a server stands for election (paper 5.2).
+"""The election timer: decides when a server campaigns (paper 5.2).
 
 **Silence.** A follower that hears no leader for an *election timeout* becomes a candidate. The
-timeout is drawn anew each time, between a minimum and a maximum. So most often one server times out
-first and wins before the others wake. If all waited equally long, their votes could be split again
-and again.
+timeout is randomized each time, between a minimum and a maximum, so usually one server times out
+first and wins. With equal timeouts, the vote could split again and again.
 
-**A start.** Servers that start together have forgotten who leads, though a leader may live. So if a
-majority of them could elect another at once, that would end a leadership that works. But a leader
-never votes for another. If *every* voter would vote for this server, then nobody leads, and it need
-not wait for the timeout. So until it hears a leader, a server that has just started asks all voters
-again and again, after short random pauses. If one of them is down, that comes to nothing, and the
-usual timeout counts.
+**Startup.** Servers that start together don't know who leads, though a leader may be alive. If a
+majority of them could elect another at once, they would depose a healthy leader. But a leader never
+votes for another server. So if *every* voter would vote for this one, there is no leader, and it
+need not wait for the timeout. Until it hears a leader, a server that has just started therefore
+repeats a unanimous pre-vote after short random pauses. If a voter is down, that fails, and the
+usual timeout applies.
 
-**A death.** If there is evidence that the leader's process is gone, nobody has to wait for the
-timeout. But now all servers hear of it at the same moment, and chance would keep them apart by a
-few milliseconds only. So they stand one after the other, in the order of their ids, some ticks
-apart. A server that has not won waits for the answers, then stands again, with twice the distance
-to the next. After a few attempts it falls back to the usual timeout.
+**Leader death.** With evidence that the leader's process is gone, nobody has to wait for the
+timeout. But all servers learn of it at once, and randomness would separate them by only a few
+milliseconds. So they campaign in the order of their ids, some ticks apart. A server that has not
+won waits for the replies, then campaigns again with twice the spacing. After a few attempts it
+falls back to the usual timeout.
 
-Time is a count of ticks, chance is the generator that the timer is given. Only the core uses this.
+Time is a count of ticks, and the random generator is passed in. Only the core uses this module.
 """
 
 from __future__ import annotations
@@ -42,11 +41,13 @@ class ElectionTimer:
         self.elapsed_ticks = 0
         self.timeout_ticks = 0
         self.restart()
-        self._start_ticks = config.election_ticks_min - 1  # left of the start; 0: it is over
+        self._start_ticks = (
+            config.election_ticks_min - 1
+        )  # left of the startup phase; 0: it is over
         self._pause_ticks = self._draw_pause()  # then: until all voters are asked again
 
     def tick(self) -> bool:
-        """One tick has passed. True if the time is up; then the timer starts anew."""
+        """Advance by one tick. On timeout, restart the timer and return True."""
         self.elapsed_ticks += 1
         if self.elapsed_ticks < self.timeout_ticks:
             return False
@@ -55,7 +56,7 @@ class ElectionTimer:
         return True
 
     def asks_all(self) -> bool:
-        """Another tick has passed. True if this server has just started, and all are to be asked."""
+        """Advance the startup phase by one tick. True if a unanimous pre-vote is due."""
         if self._start_ticks == 0:
             return False
         self._start_ticks -= 1
@@ -70,7 +71,7 @@ class ElectionTimer:
         return self._rng.randint(shortest, 2 * shortest)
 
     def restart(self) -> None:
-        """Begin to count anew, with another timeout."""
+        """Restart the timer with a new random timeout."""
         self.elapsed_ticks = 0
         low, high = self._config.election_ticks_min, self._config.election_ticks_max
         if self._attempts > 0:
@@ -82,15 +83,14 @@ class ElectionTimer:
         self.timeout_ticks = self._rng.randint(low, high)
 
     def put_off(self) -> None:
-        """Begin to count anew, with the same timeout."""
+        """Restart the timer with the same timeout."""
         self.elapsed_ticks = 0
 
     def voted(self) -> None:
-        """This server has voted, perhaps for itself: it asks all only after the outcome."""
+        """Delay the next startup pre-vote until the outcome of the vote just cast."""
         self._pause_ticks += self._config.vote_ticks
 
     def leader_lives(self) -> None:
-        """A message from a leader has arrived."""
         self.elapsed_ticks = 0
         self._start_ticks = 0
         if self._attempts > 0:
@@ -99,12 +99,12 @@ class ElectionTimer:
             self.restart()
 
     def leader_died(self, rank: int) -> None:
-        """The leader's process is gone, and ``rank`` other servers stand before this one."""
+        """Shorten the timeout; ``rank`` other servers campaign before this one."""
         self._rank = rank
         self._attempts = DEAD_LEADER_ATTEMPTS_MAX
         self.restart()
 
     def election_won(self) -> None:
-        """This server leads. Once it stops leading, the usual timeout counts."""
+        """Return to the usual timeout, for when this server stops leading."""
         self._attempts = 0
         self._start_ticks = 0

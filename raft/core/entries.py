@@ -1,7 +1,7 @@
 """Entries of the log, and the hard state.
 
-Indexes count from 1. Index 0 with term 0 stands for the place before the first entry. Entries have
-the same bytes on disk and on the wire.
+Indexes count from 1. Index 0 with term 0 is the position before the first entry. Entries have the
+same encoding on disk and on the wire.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ class EntryKind(IntEnum):
     COMMAND = 0  # bytes for the state machine
     NOOP = 1  # the first entry of each term (thesis 6.4, step 1)
     MEMBERSHIP = 2  # Membership.encode()
-    MARK = 3  # whose the commands are that follow (``raft/requests/forwarding.py``)
+    MARK = 3  # identifies the origin of the next commands (``raft/requests/forwarding.py``)
     PART = 4  # of a long command (``raft/core/chunks.py``)
     PROTOCOL = 5  # in decimal digits: all members speak it (``raft/apply/file_state.py``)
 
 
 class Part(bytes):
-    """The data of an entry of that kind. It is proposed among commands, so its type tells it from them."""
+    """The data of a CHUNK entry. Its type distinguishes it from commands in the same proposal."""
 
     kind = EntryKind.PART
 
 
 class AgreedProtocol(bytes):
-    """The same for the kind PROTOCOL."""
+    """The data of a PROTOCOL entry, distinguished from commands by its type."""
 
     kind = EntryKind.PROTOCOL
 
@@ -71,7 +71,7 @@ _KINDS = tuple(EntryKind)  # by number: EntryKind(number) would take three times
 
 def encode_entries(entries: Sequence[Entry]) -> bytes:
     """Entries one after another, each a header of 21 bytes and its data."""
-    if len(entries) == 1:  # as mostly
+    if len(entries) == 1:  # the common case
         index, term, kind, data = entries[0]
         return _ENTRY_HEADER.pack(index, term, kind, len(data)) + data
     pack = _ENTRY_HEADER.pack

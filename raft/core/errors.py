@@ -13,11 +13,11 @@ if TYPE_CHECKING:
 
 
 class RaftError(Exception):
-    """The node can't do what was asked; the text says why, for a person."""
+    """The base class of errors for requests that the node can't serve."""
 
 
 class NotLeaderError(RaftError):
-    """Another node leads: ask that one."""
+    """Another node is the leader: send the request there."""
 
     def __init__(self, leader: Member) -> None:
         super().__init__(f"this node does not lead; {leader.node_id} does")
@@ -25,7 +25,7 @@ class NotLeaderError(RaftError):
 
 
 class NoLeaderError(RaftError):
-    """No leader is known, or it can't serve yet: try again in a moment."""
+    """No leader is known, or it can't serve yet: retry shortly."""
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason or "no leader is known")
@@ -33,19 +33,19 @@ class NoLeaderError(RaftError):
 
 
 class AskAgainError(NoLeaderError):
-    """It had to wait for a leader, and was certainly not done. Ask again now, if it is still wanted."""
+    """The request waited for a leader and was definitely not executed. Retry now if needed."""
 
 
 class BusyError(RaftError):
-    """Too much is waiting, or a change that excludes this one is under way: try again later."""
+    """Too many requests are pending, or a conflicting change is in progress: retry later."""
 
 
 class OutdatedError(RaftError):
-    """What the caller knew when it asked is no longer so: see ``RaftNode.outdate``."""
+    """The request was checked against outdated state: see ``RaftNode.reject_older_than``."""
 
 
 class TooLargeError(RaftError):
-    """The command is longer than any may be."""
+    """The command exceeds the size limit."""
 
 
 class NoSpaceError(RaftError):
@@ -53,7 +53,7 @@ class NoSpaceError(RaftError):
 
 
 class FailedError(RaftError):
-    """A fault has ended this node; it is the ``__cause__``. The others go on."""
+    """A fatal error, the ``__cause__``, has stopped this node. Other nodes are unaffected."""
 
 
 class OutcomeUnknownError(RaftError):
@@ -65,11 +65,11 @@ class OutcomeUnknownError(RaftError):
 
 
 class NewerProgramNeededError(Exception):
-    """An entry, or a state, that this version of the program does not know; the text names another.
+    """An entry or snapshot requires a newer version of the application, named in the message.
 
     The node goes on to store and acknowledge entries, which needs no understanding of them.
     """
 
 
 class StateError(Exception):
-    """The state machine's files are not what was saved, or not what a peer sent."""
+    """The state machine's files or a received snapshot are corrupt."""

@@ -1,4 +1,4 @@
-"""One leadership: all that a server knows only while it leads (paper 5.3).
+"""The leader's volatile state for one term: follower progress and heartbeats (paper 5.3).
 
 The core makes a new ``Leadership`` when it wins an election, and drops it when it steps down. So
 nothing of one leadership can show in the next.
@@ -12,17 +12,19 @@ states:
     REPLICATE   The logs agree. Entries are sent as soon as there are any, unless an append with
                 others still waits for its answer.
     SNAPSHOT    The follower needs entries that the leader's log has dropped. The driver sends it a
-                whole state instead; meanwhile it gets heartbeats only.
+                snapshot instead; meanwhile it gets heartbeats only.
 
-A witness has no state to send. It leaves such a follower in PROBE, *stranded*, and asks at each heartbeat
+A witness has no state to send. It leaves such a follower in PROBE, *stranded*, and asks at each
+heartbeat
 whether the logs meet by now.
 
-After each change the driver asks what is due, with ``append_for``. All entries that have gathered by
-then leave in one message, and one write to the follower's disk takes them in.
+After each change the driver calls ``append_for``. All entries accumulated by then are batched into
+one message, and into one write to the follower's disk.
 
 Heartbeats come in *rounds*: a number goes to every follower, and its answer repeats it. If a
 majority has answered round N, this server was still the leader when round N began. Reads rest on
-that (``raft/requests/read_index.py``). Every heartbeat interval all followers take part in a round. A round for
+that (``raft/requests/read_index.py``). Every heartbeat interval all followers take part in a round.
+A round for
 reads asks no more of them than it needs, because there may be thousands of such rounds a second.
 
 Only the core and its driver use this module. No I/O.
@@ -51,7 +53,7 @@ INFLIGHT_MESSAGES_MAX = 1
 
 
 class ProgressState(Enum):
-    """See the top of this module."""
+    """The replication state of a follower: see the module docstring."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -59,7 +61,7 @@ class ProgressState(Enum):
 
 
 class Progress:
-    """How far one follower is, in the current leadership.
+    """The leader's view of one follower's replication progress.
 
     Invariants: match_index < next_index. The log holds next_index, or will, or the state is
     SNAPSHOT.
@@ -71,9 +73,9 @@ class Progress:
         self.match_index = 0
         # The next entry to send.
         self.next_index = next_index
-        # PROBE: a message is under way, so wait for its answer or for the next heartbeat.
+        # PROBE: a message is in flight, so wait for its reply or for the next heartbeat.
         self.probe_sent = False
-        # SNAPSHOT: the driver has not begun to send a state yet.
+        # SNAPSHOT: the driver has not begun to send the snapshot yet.
         self.snapshot_due = False
         # This leader is a witness, and its log does not reach back to the follower's.
         self.is_stranded = False
@@ -81,16 +83,16 @@ class Progress:
         self.asked_ticks = -math.inf
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
-        # The newest round when match_index last grew. A follower that refuses a later append,
-        # although that begins no higher than match_index, has lost what it had: an old copy of its
-        # directory was put back, or its disk lied.
+        # The newest round when match_index last grew. A follower that rejects a later append which
+        # starts no higher than match_index has lost data: an old copy of its directory was
+        # restored, or its disk lied.
         self.matched_round = 0
         self.has_lost = False
         # The newest round that it is asked to answer, that was sent, and that was answered.
         self.due_round = 0
         self.sent_round = 0
         self.acked_round = 0
-        # The room on its disk, by its last answer.
+        # Its free disk space, from its last reply.
         self.room = Room.PLENTY
         # When it last answered, in ticks of this server.
         self.heard_ticks = now_ticks
@@ -110,9 +112,9 @@ class Progress:
         return self.state is ProgressState.PROBE and not self.probe_sent
 
     def may_send_news(self, commit_index: int) -> bool:
-        """Whether a message without entries is worthwhile: for a new round, or a new commit index.
+        """Whether an append without entries is due: for a new round, or a new commit index.
 
-        A commit index is news only as far as the follower has the entries.
+        A commit index counts only as far as the follower has the entries.
         """
         if self.sent_round < self.due_round:
             return True
@@ -120,7 +122,7 @@ class Progress:
         return self.state is ProgressState.REPLICATE and min(commit_index, known) > self.sent_commit
 
     def sent(self, prev_index: int, last_index: int, commit_index: int) -> None:
-        """An append with the entries ``prev_index + 1 .. last_index`` is on its way."""
+        """Record that an append with the entries ``prev_index + 1 .. last_index`` is in flight."""
         self.sent_commit = max(self.sent_commit, min(commit_index, last_index))
         if self.state is ProgressState.PROBE:
             self.probe_sent = True
@@ -129,7 +131,7 @@ class Progress:
             self._inflight.append(last_index)
 
     def matched(self, index: int, present_round: int) -> bool:
-        """The follower holds everything up to ``index``; True if that is news.
+        """Record that the follower has everything up to ``index``. True if match_index advanced.
 
         Answers may arrive out of order, so an older one must not take match_index back.
         """
@@ -156,11 +158,11 @@ class Progress:
 
     @property
     def is_receiving_snapshot(self) -> bool:
-        """Whether the driver is sending a state to it."""
+        """Whether the driver is sending a snapshot to this follower."""
         return self.state is ProgressState.SNAPSHOT and not self.snapshot_due
 
     def need_snapshot(self) -> None:
-        """Our log no longer holds ``next_index``."""
+        """Enter the SNAPSHOT state: our log no longer holds ``next_index``."""
         self.probe_from(self.next_index)
         self.state = ProgressState.SNAPSHOT
         self.snapshot_due = True
@@ -170,9 +172,10 @@ class Progress:
 
 
 class Leadership:
-    """The leader's part in one term. A server that does not lead has an empty one, of term 0.
+    """The leader's state for one term. Other servers have an empty one, of term 0.
 
-    Its followers are the other members, and for a while servers that are not (yet, or any more) members.
+    Its followers are the other members, and for a while servers that are not (yet, or any more)
+    members.
     """
 
     def __init__(
@@ -185,7 +188,7 @@ class Leadership:
         *,
         is_witness: bool = False,
     ) -> None:
-        """``notices`` collects what an operator should know."""
+        """``log_events`` collects messages for the operator's log."""
         self._member_id = member_id  # of this server
         self._is_witness = is_witness  # this server
         self.config = config
@@ -215,28 +218,28 @@ class Leadership:
         # The commit index of one or two election timeouts ago, and the one that takes its place next.
         self._earlier_commits = log.commit_index, log.commit_index
 
-    # ---- What waits for a majority ----
+    # ---- Uncommitted entries ----
 
     def appended(self, entries: Sequence[Entry]) -> None:
-        """This leader has added these to its log."""
+        """Count newly appended entries as uncommitted."""
         size_bytes = sum(map(entry_bytes, entries))
         self._uncommitted.append((entries[-1].index, size_bytes))
         self._uncommitted_bytes += size_bytes
 
     def committed(self, index: int) -> None:
-        """The entries up to here wait no longer."""
+        """Stop counting the entries up to ``index`` as uncommitted."""
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
 
     @property
     def is_full(self) -> bool:
-        """Whether so much waits for a majority that this leader takes no more."""
+        """Whether the uncommitted entries have reached their size limit."""
         return self._uncommitted_bytes >= self.config.uncommitted_bytes_max
 
-    # ---- Who is a follower ----
+    # ---- The set of followers ----
 
     def follow(self, membership: Membership) -> None:
-        """These are the members from now on."""
+        """Replicate to these members from now on."""
         self.membership = membership
         for member in membership.members:
             self._outsiders.pop(member.member_id, None)
@@ -255,11 +258,11 @@ class Leadership:
             self.progress[member_id].due_round = self.round
 
     def tell_outsider(self, member_id: MemberId) -> None:
-        """Send the log for a while to this server, if it is no member.
+        """Replicate to this server for a while, if it is not a member.
 
-        It speaks to us, so it was a member and does not know that it was removed, or it will be a
-        member soon. Only the log can tell it: without the entry that removed it, it would ask for
-        votes for ever.
+        It contacted us, so it either does not know that it was removed, or will be a member soon.
+        Only the log can inform it: without the entry that removed it, it would request votes
+        forever.
         """
         if self.term and self.membership.get(member_id) is None:
             self._add(member_id)
@@ -270,7 +273,7 @@ class Leadership:
         self._outsiders[member_id] = (until_ticks, self.progress[member_id].match_index)
 
     def forget_outsiders(self, membership_index: int) -> None:
-        """Stop sending to outsiders that had the time to get the entry at ``membership_index``."""
+        """Stop replicating to non-members that had time to get the entry at ``membership_index``."""
         for member_id, (until_ticks, match_before) in list(self._outsiders.items()):
             progress = self.progress[member_id]
             if self.now_ticks < until_ticks or progress.is_receiving_snapshot:
@@ -313,12 +316,12 @@ class Leadership:
             progress.due_round = self.round
 
     def tick(self) -> None:
-        """One tick has passed: see whether a round for all is due."""
+        """Advance by one tick, and start a heartbeat round if one is due."""
         self.now_ticks += 1
         if not self.now_ticks % self.config.election_ticks_min:
             self._earlier_commits = self._earlier_commits[1], self.log.commit_index
         if self.now_ticks - self.heir_since_ticks >= self.config.election_ticks_min:
-            self.heir = None  # it does not take over: go on (thesis 3.10)
+            self.heir = None  # the transfer timed out: resume (thesis 3.10)
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
             self.start_round()
         elif self.confirmed_round < self._round_at_tick:
@@ -328,12 +331,12 @@ class Leadership:
     def append_for(
         self, member_id: MemberId, *, tells_commit: bool = True
     ) -> AppendEntries | EntriesOnDisk | SnapshotDue | None:
-        """The next message for this follower, with all that has gathered for it.
+        """The next append for this follower, with all entries accumulated for it.
 
-        Or what the driver has to do first; None: there is nothing to send.
+        May instead return what the driver must do first, or None if there is nothing to send.
 
-        ``tells_commit``: a new commit index is worth a message of its own. While writes flow, the next
-        entries take it along anyway.
+        ``send_commit``: send a new commit index even without entries. Under load, the next entries
+        carry it anyway.
         """
         progress = self.progress.get(member_id)
         if progress is None:
@@ -388,7 +391,7 @@ class Leadership:
         )
 
     def link_up(self, member_id: MemberId) -> None:
-        """There is a new connection to this follower: what was in flight on the old one is lost."""
+        """Handle a new connection to this follower: messages in flight on the old one are lost."""
         self.tell_outsider(member_id)
         progress = self.progress.get(member_id)
         if progress is None:
@@ -405,7 +408,7 @@ class Leadership:
             self._fall_short(progress)
 
     def _fall_short(self, progress: Progress) -> None:
-        """The log no longer holds what this follower needs next."""
+        """Handle a follower whose next entry is no longer in the log."""
         if self._is_witness:
             # It may yet install a state that the last leader has sent.
             progress.probe_from(self.log.first_index)
@@ -416,20 +419,20 @@ class Leadership:
     # ---- Snapshots (paper section 7) ----
 
     def compacted(self) -> None:
-        """The log begins later now. A follower that needs what was dropped gets a snapshot."""
+        """After log compaction, schedule a snapshot for each follower that needs dropped entries."""
         first_index = self.log.first_index
         for progress in self.progress.values():
             if progress.next_index < first_index and progress.state is not ProgressState.SNAPSHOT:
                 self._fall_short(progress)
 
     def snapshot_started(self, member_id: MemberId) -> None:
-        """A state is on its way to this follower. Meanwhile ``append_for`` gives heartbeats."""
+        """Record that a snapshot is being sent. Meanwhile ``append_for`` returns heartbeats."""
         self.progress[member_id].snapshot_due = False
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
-        """This follower has installed the state at ``index``; None: the transfer has failed.
+        """Record that this follower installed the snapshot at ``index``; None: the transfer failed.
 
-        After a failure the leader probes the follower anew, which can take a heartbeat.
+        After a failure the leader probes the follower again, which can take a heartbeat.
         """
         progress = self.progress.get(member_id)
         if progress is None:
@@ -445,12 +448,12 @@ class Leadership:
     # ---- Answers of a follower ----
 
     def hear(self, member_id: MemberId) -> None:
-        """This follower has given a sign of life."""
+        """Record a sign of life from this follower."""
         if progress := self.progress.get(member_id):
             progress.heard_ticks = self.now_ticks
 
     def on_reply(self, reply: AppendReply) -> bool:
-        """Take in the answer to an append; True if the follower is known to hold more than before.
+        """Handle the reply to an append. True if the follower's match_index advanced.
 
         Raises ImpossibleMessageError.
         """
@@ -473,13 +476,13 @@ class Leadership:
         elif progress.state is ProgressState.REPLICATE or (
             progress.state is ProgressState.PROBE and reply.prev_index == progress.next_index - 1
         ):
-            # Go back to the last place where the logs can agree, by the follower's hint.
+            # Back up to the last index at which the logs can match, using the follower's hint.
             agreed = self.log.last_index_up_to_term(reply.hint_index, reply.hint_term)
             self._probe_from(progress, agreed + 1)
         return False
 
     def _note_loss(self, member_id: MemberId, progress: Progress) -> None:
-        """This follower lacks what it acknowledged, and must not be counted on again.
+        """Stop counting on a follower that has lost entries which it acknowledged.
 
         A server that forgets may vote for a leader that lacks committed entries. So this one gets
         no more entries in this leadership: its match_index stays, and every append is refused.
@@ -508,7 +511,7 @@ class Leadership:
         reached.sort()
         return reached[-self.membership.quorum] if reached else 0
 
-    # ---- What the answers say together ----
+    # ---- Aggregates over all followers ----
 
     @property
     def answering(self) -> list[MemberId]:
@@ -528,8 +531,8 @@ class Leadership:
         ]
         tolerated = len(serving) - self.membership.quorum
         if self.membership.witness_id is not None:
-            # One has to be left that has all, or gets it from the witness's log. Nobody here knows how far
-            # that reaches back.
+            # One full voter must remain that has everything, or can get it from the witness's log.
+            # The leader does not know how far back that reaches.
             whole = [each for each in self._full_voters if self._keeps_up(each)]
             tolerated = min(tolerated, len(whole))
         return max(0, tolerated)
@@ -546,17 +549,17 @@ class Leadership:
         return [each for each in self.answering if each != self._member_id and each in voters]
 
     def keeps_state(self, changed: Membership) -> bool:
-        """Whether one of its full voters has all that is committed. A witness has that only for a while."""
+        """Whether a full voter of ``changed`` has all committed entries. A witness drops them."""
         return any(
             each == self._member_id or self.progress[each].match_index >= self.log.commit_index
             for each in changed.full.voters
         )
 
     def successor(self) -> MemberId | None:
-        """For a witness: the voter to ask now to take over, if one has the whole log.
+        """On a witness: the voter to send TimeoutNow to, if one has the whole log.
 
-        The log need not be committed: that may take a voter that needs a state. If nothing comes of it,
-        the voters are asked in turn, as one may be unfit to lead.
+        The log need not be committed: that may take a voter that needs a snapshot. If the transfer
+        fails, the voters are tried in turn, as one may be ineligible.
         """
         last_index, progress = self.log.last_index, self.progress
         able = [each for each in self._full_voters if progress[each].match_index == last_index]
@@ -578,7 +581,7 @@ class Leadership:
         return max(able, key=lambda member_id: self.progress[member_id].match_index, default=None)
 
     def room(self, own: Room) -> Room:
-        """The room that writes may count on: this leader's ``own``, and that of a majority."""
+        """The disk space available to writes: the worse of the leader's and the majority's."""
         return max(own, self._majority_room(own))
 
     def _majority_room(self, own: Room) -> Room:

@@ -1,4 +1,4 @@
-"""How a new member gets its vote (thesis 4.2.1).
+"""Promotion of learners to voters (thesis 4.2.1).
 
 A server that joins has an empty log. If it voted at once, the majority could need it before it has
 caught up, and nothing could be committed for as long as that takes. So it starts as a *learner*: it
@@ -7,10 +7,9 @@ entries that the log held when the round began; meanwhile the log grows, and the
 with what was added. A round that takes less than an election timeout shows that the learner is
 close enough, and it becomes a voter.
 
-Nobody has to wait for a learner in vain. One that does not answer for too long, or that never
-catches up, is dropped from the membership.
+A learner that is unreachable for too long, or never catches up, is dropped from the membership.
 
-The leader asks ``due_change`` at every tick at which the membership may change. No I/O.
+The leader asks ``next_learner_change`` at every tick at which the membership may change. No I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from raft.core.membership import Member, Membership
 
 
 def due_change(leadership: Leadership) -> Membership | None:
-    """The membership in which one learner has its vote, or is dropped; None if nothing is due."""
+    """The membership with one learner promoted or dropped; None if no change is due."""
     membership = leadership.membership
     for member in membership.members:
         progress = leadership.progress.get(member.member_id)
@@ -48,7 +47,7 @@ def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
 
 
 def _hopeless(leadership: Leadership, member: Member, progress: Progress) -> str:
-    """Why nobody should wait for this learner any longer; "" if it still has time."""
+    """Why this learner should be dropped; "" if it still has time."""
     now_ticks, config = leadership.now_ticks, leadership.config
     if progress.heard_ticks <= now_ticks - config.learner_ticks_max:
         # Most often its address was mistyped. It does no harm, but nobody else can have its name.

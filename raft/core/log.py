@@ -1,4 +1,4 @@
-"""The log in memory: newest entries, all terms.
+"""The in-memory Raft log: a cache of the newest entries, and the terms of all.
 
     first_index ..... commit_index ..... stable_index ..... last_index
                       committed: never    on this server's    appended,
@@ -6,10 +6,12 @@
 
 (The commit index may also be ahead of the stable one: a majority of the other servers is enough.)
 
-Rule 1: ``append`` only adds behind the last entry. Only ``truncate_from`` takes entries away, and
-never a committed one.
-Rule 2: an entry leaves memory only when it is durable, and mostly when it is applied too. The driver
-reads older ones from disk; ``entries`` returns None for them, so that the core never touches a file.
+Rule 1: ``append`` only adds after the last entry. Only ``truncate_from`` removes entries, and never
+a committed one.
+Rule 2: an entry leaves memory only when it is durable, and mostly when it is applied too. The
+driver
+reads older ones from disk; ``entries`` returns None for them, so that the core never touches a
+file.
 Rule 3: ``term_at`` knows the term of every entry in the log, in memory or not. Equal terms come in
 runs, so even a year of elections is a short list.
 Rule 4: entries that a durable state covers may be dropped at the front (``compact``). The index
@@ -27,8 +29,8 @@ from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry
 
 # How far a healthy follower or a restarted applier may lag before the driver has to read the disk.
 WINDOW_BYTES_MAX = 16 * 1024 * 1024
-# Of what is not applied yet, this many times as much stays: as much as may wait for a majority. More
-# gathers only where applying takes very long, or has ended. Then memory would run out.
+# Unapplied entries may take this many times the window: as much as may be uncommitted. More
+# accumulates only if applying is very slow or has halted, and would exhaust memory.
 UNAPPLIED_FACTOR = 8
 
 
@@ -69,7 +71,7 @@ class RaftLog:
         self._window_first = last_index - len(tail) + 1
         self._window_bytes = sum(map(entry_bytes, tail))
         self._window_bytes_max = window_bytes_max
-        self._applied_index = 0  # as ``trim`` was told
+        self._applied_index = 0  # as last passed to ``trim``
 
     @property
     def last_term(self) -> int:
@@ -112,7 +114,7 @@ class RaftLog:
         return index
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries right behind the last one."""
+        """Add entries directly after the last one."""
         for entry in entries:
             assert entry.index == self.last_index + 1
             if entry.term != self.last_term:
@@ -124,7 +126,7 @@ class RaftLog:
         self._window.extend(entries)
 
     def commit_to(self, index: int) -> None:
-        """The entries up to ``index`` are committed."""
+        """Advance the commit index to ``index``."""
         assert self.commit_index <= index <= self.last_index
         self.commit_index = index
 
@@ -192,17 +194,17 @@ class RaftLog:
         return entries
 
     def written(self, last: Entry) -> None:
-        """Everything up to ``last`` is on disk, unless it was truncated meanwhile."""
+        """Mark everything up to ``last`` as durable, unless it was truncated meanwhile."""
         if self.matches(last.index, last.term):
             self.stable_index = max(self.stable_index, last.index)
             if self._window_bytes > UNAPPLIED_FACTOR * self._window_bytes_max:
                 self.trim(self._applied_index)
 
     def trim(self, applied_index: int) -> None:
-        """Let go of durable, applied entries once the window is over its budget.
+        """Evict durable, applied entries once the window is over its budget.
 
-        If it is far over that, also of those that are not applied. It trims to half the budget, so that
-        the cost of moving the list is paid rarely.
+        If it is far over, evict unapplied ones too. Trims to half the budget, so that the cost of
+        moving the list is paid rarely.
         """
         self._applied_index = applied_index
         if self._window_bytes <= self._window_bytes_max:

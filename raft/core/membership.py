@@ -1,4 +1,4 @@
-"""Members, majorities, and the memberships in the log.
+"""Cluster members, quorums, and the history of memberships in the log.
 
 Raft names a member by its random ``member_id`` (16 hex digits), never by its node's name. A node
 that has lost its disk has forgotten how it voted. Under its old id it could vote again in the same
@@ -24,7 +24,7 @@ def new_id() -> str:
 
 
 class Identity(NamedTuple):
-    """The owner of a data directory. ``cluster_id`` is empty until it founds or joins a cluster."""
+    """The owner of a data directory. ``cluster_id`` is empty until it bootstraps or joins."""
 
     cluster_id: str
     member_id: MemberId
@@ -51,7 +51,7 @@ class Member(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """All members, and the arithmetic of their majorities."""
+    """An immutable set of members, with quorum arithmetic."""
 
     members: tuple[Member, ...] = ()
     # The ids of the members that vote, and how many of them make a majority. Derived once, because
@@ -78,7 +78,6 @@ class Membership:
         return max(0, len(self.voters) - self.quorum)
 
     def is_voter(self, member_id: MemberId) -> bool:
-        """Whether this member votes."""
         return member_id in self.voters
 
     def get(self, member_id: MemberId) -> Member | None:
@@ -88,8 +87,8 @@ class Membership:
     def found_anew(self, former: Membership) -> list[Member]:
         """The members that ``former`` lacks, or has at another peer address.
 
-        A node may have found the others at addresses that no membership has. So it keeps those
-        unless there is news.
+        A node may have discovered its peers at addresses that no membership lists. It keeps those
+        until the membership changes them.
         """
         known = {(m.member_id, m.host, m.peer_port) for m in former.members}
         return [m for m in self.members if (m.member_id, m.host, m.peer_port) not in known]
@@ -139,7 +138,6 @@ class Membership:
         return ""
 
     def without_member(self, member_id: MemberId) -> Membership:
-        """This membership without the one of this id."""
         return Membership(tuple(m for m in self.members if m.member_id != member_id))
 
     def with_member(self, member: Member) -> Membership:
@@ -148,11 +146,11 @@ class Membership:
         return Membership(tuple(sorted((*others, member), key=lambda m: m.node_id)))
 
     def encode(self) -> bytes:
-        """As bytes for a MEMBERSHIP entry."""
+        """Serialize for a MEMBERSHIP entry."""
         rows = [member._asdict() for member in self.members]
         for row in rows:
             if not row["witness"]:
-                del row["witness"]  # so older programs can read a membership without one
+                del row["witness"]  # so that older versions can read a membership without a witness
         return json.dumps(rows, sort_keys=True).encode()
 
     @classmethod
@@ -165,7 +163,7 @@ class Membership:
 
 
 class Snapshot(NamedTuple):
-    """A saved state as the core knows it: its place in the log, and the members there."""
+    """Snapshot metadata: the log position of a saved state, and the membership there."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which no one needs here
     term: int  # of the entry at ``index``
@@ -191,16 +189,16 @@ class MembershipLog:
 
     @property
     def latest(self) -> Membership:
-        """The one in force; it has no members if the log has none."""
+        """The membership in force; empty if the log has none."""
         return self._changes[-1][1] if self._changes else _NOTHING[1]
 
     @property
     def latest_index(self) -> int:
-        """The index of the entry that brought the latest; 0 if there is none."""
+        """The index of the latest membership's entry; 0 if there is none."""
         return self._changes[-1][0] if self._changes else 0
 
     def at(self, index: int) -> tuple[int, Membership]:
-        """The one in force at ``index``, behind the index of the entry that brought it."""
+        """Return (index of its entry, membership) for the membership in force at ``index``."""
         return next((c for c in reversed(self._changes) if c[0] <= index), _NOTHING)
 
     def is_removed(self, commit_index: int) -> bool:
@@ -226,25 +224,25 @@ class MembershipLog:
         return any(m.is_voter(self._member_id) for i, m in self._changes if i >= last_committed)
 
     def append(self, index: int, membership: Membership) -> None:
-        """The entry at ``index`` brings a new one."""
+        """Record the membership entry at ``index``."""
         assert index > self.latest_index or not self._changes
         self._changes.append((index, membership))
 
     def truncate_from(self, index: int) -> None:
-        """The entries from ``index`` on are gone."""
+        """Forget the memberships from ``index`` on."""
         while self._changes and self._changes[-1][0] >= index:
             self._changes.pop()
 
     def compact(self, first_index: int) -> None:
-        """The entries before ``first_index`` are gone, but their last membership still counts."""
+        """Forget the memberships before ``first_index``, except the one in force there."""
         base_index, _ = self.at(first_index - 1)
         self._remember(base_index)
         self._changes = [change for change in self._changes if change[0] >= base_index]
 
     def restore(self, snapshot: Snapshot, commit_index: int) -> None:
-        """The state at ``snapshot.index`` takes the place of what came before it.
+        """Replace the memberships up to ``snapshot.index`` with the snapshot's.
 
-        ``commit_index`` tells how much of that was committed.
+        ``commit_index`` says how much of the replaced log was committed.
         """
         self._remember(commit_index)
         later = [change for change in self._changes if change[0] > snapshot.index]

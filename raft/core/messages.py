@@ -16,32 +16,32 @@ from raft.core.version import PROTOCOL, VERSION
 
 
 class ImpossibleMessageError(Exception):
-    """No server that keeps to the protocol can have sent this; it was not taken in.
+    """A message that no correct server can have sent. It was not processed.
 
-    Either we have a bug, or someone knows the cluster's ids. It must not end this process: one bad
-    server could end all others.
+    Either we have a bug, or someone knows the cluster's ids. It must not crash this process: one
+    bad server could then crash all others.
     """
 
 
 class Program(NamedTuple):
-    """The version of the program that a server runs."""
+    """The version of the application and of this library that a server runs."""
 
     level: int  # grows with each version whose state machine knows more commands
-    version: str  # as people write it
+    version: str  # human-readable
     protocol: int = PROTOCOL  # of its copy of this library: see ``raft/core/version.py``
 
     @property
     def is_first(self) -> bool:
-        """Whether it lacks all that came after protocol 1: notices, questions, the time."""
+        """Whether it speaks only protocol 1: no app messages, ReadIndex or clock reports."""
         return self.protocol == 1
 
     def knows(self, message: Message) -> bool:
-        """Whether it can read this message."""
+        """Whether this version can decode ``message``."""
         return self.protocol >= _SINCE_PROTOCOL[type(message)]
 
 
-FIRST_PROGRAM: Final = Program(1, "0.1.0", 1)  # the only one that does not say what it is
-ANY_PROGRAM: Final = Program(1, VERSION)  # whose commands have not changed since its first version
+FIRST_PROGRAM: Final = Program(1, "0.1.0", 1)  # the only version that does not announce itself
+ANY_PROGRAM: Final = Program(1, VERSION)  # for applications whose commands never changed
 
 
 class AppendEntries(NamedTuple):
@@ -62,20 +62,20 @@ class AppendEntries(NamedTuple):
 
 
 class Room(IntEnum):
-    """How much a server's disk can still take. The number is the byte on the wire."""
+    """How much free disk space a server has. The number is the byte on the wire."""
 
     PLENTY = 0
-    SHORT = 1  # enough for what frees room, and for the writes that were accepted
+    SHORT = 1  # enough for writes that free space, and for those already accepted
     NONE = 2
 
 
 class AppendReply(NamedTuple):
-    """Follower to leader. It leaves only when everything that it claims is on the follower's disk.
+    """Follower to leader: the reply to an append, sent once all that it claims is durable.
 
-    With ``success``, the follower's log equals the leader's up to ``match_index``. Without, the
-    follower has refused the append after ``prev_index``. The logs may agree at ``hint_index``,
-    where the follower's term is ``hint_term`` (paper 5.3, the end). ``room`` is not part of Raft:
-    how much the follower's disk can still take.
+    With ``success``, the follower's log equals the leader's up to ``match_index``. Otherwise the
+    follower has rejected the append after ``prev_index``. The logs may match at ``hint_index``,
+    where the follower's term is ``hint_term`` (paper 5.3, the end). ``disk_space`` is not part of
+    Raft: it reports the follower's free space.
     """
 
     sender: MemberId
@@ -116,7 +116,7 @@ class VoteReply(NamedTuple):
 
 
 class SnapshotChunk(NamedTuple):
-    """Leader to follower: a piece of a state, from byte ``offset`` on (paper figure 13).
+    """Leader to follower: the bytes of a snapshot from ``offset`` on (paper figure 13).
 
     The core only takes it as a sign of life. The driver handles the bytes.
     """
@@ -124,22 +124,22 @@ class SnapshotChunk(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    snapshot_id: int  # random for each transfer, so that the pieces of two are never mixed
+    snapshot_id: int  # random for each transfer, so that chunks of two are never mixed
     offset: int
     data: bytes
     is_last: bool
 
 
 class SnapshotOutcome(IntEnum):
-    """The end that a chunk came to. The number is the byte on the wire."""
+    """The follower's result for a snapshot chunk. The number is the byte on the wire."""
 
     MORE = 0  # go on at ``received_bytes``
     INSTALLED = 1  # the whole state is in place and durable
-    REFUSED = 2  # the chunk does not continue what was received: begin anew
+    REFUSED = 2  # the chunk does not continue what was received: start over
 
 
 class SnapshotReply(NamedTuple):
-    """Follower to leader: how far the transfer ``snapshot_id`` has come."""
+    """Follower to leader: the progress of the snapshot transfer ``snapshot_id``."""
 
     sender: MemberId
     to: MemberId
@@ -158,7 +158,7 @@ class TimeoutNow(NamedTuple):
 
 
 class HashReport(NamedTuple):
-    """Leader to all: "what is the hash of your state at ``applied_index``?" And the answers.
+    """A request for the state hash at ``applied_index``, a reply to it, or the verdict.
 
     Not part of Raft. The driver uses it to compare the state machines while they run
     (``raft/apply/hash_check.py``).
@@ -173,7 +173,7 @@ class HashReport(NamedTuple):
 
 
 class ReadIndexRequest(NamedTuple):
-    """Follower to leader: "which index do reads have to see that have come to me by now?"
+    """Follower to leader: requests the read index for the reads that have arrived so far.
 
     The core does not use it, see ``raft/requests/follower_reads.py``.
     """
@@ -181,12 +181,12 @@ class ReadIndexRequest(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    number: int  # of the question
-    needs_stamp: bool  # the log has to say first what time it is
+    number: int  # of the request
+    needs_stamp: bool  # the leader must log a timestamp first
 
 
 class ReadIndexReply(NamedTuple):
-    """Leader to follower: the answer to the question with this number."""
+    """Leader to follower: the reply to the ReadIndexRequest with this number."""
 
     sender: MemberId
     to: MemberId
@@ -208,32 +208,35 @@ class Proposal(NamedTuple):
     boot: int  # random for each process
     stream: int
     number: int
-    commands: tuple[bytes, ...]  # some may be of the type ``Part``
-    basis: int = 0  # the least index that the callers knew: see ``RaftNode.outdate``
+    commands: tuple[bytes, ...]  # some may be of the type ``EntryChunk``
+    basis: int = 0  # the lowest of the callers': see ``RaftNode.reject_older_than``
 
 
 class Refusal(IntEnum):
-    """Why a leader has not taken the next proposal. The number is the byte on the wire."""
+    """Why a leader rejected the next proposal. The number is the byte on the wire."""
 
-    NONE = 0  # it has come no further
+    NONE = 0  # not rejected, just not received
     NOT_NOW = 1
     NO_SPACE = 2
 
 
 class ProposalReply(NamedTuple):
-    """Leader to follower: how far it has come, and will in this stream, unless it gets more."""
+    """Leader to follower: the last proposal that it accepted, and why it rejected the next."""
 
     sender: MemberId
     to: MemberId
     term: int
     boot: int
     stream: int
-    taken: int  # the last number
+    taken: int  # a proposal's number
     refusal: Refusal
 
 
 class RoomReport(NamedTuple):
-    """Leader to follower: what its writes may count on. Not part of Raft, see ``raft/driver/leader_eligibility.py``."""
+    """Leader to follower: the disk space available to writes.
+
+    Not part of Raft, see ``raft/driver/leader_eligibility.py``.
+    """
 
     sender: MemberId
     to: MemberId
@@ -242,7 +245,7 @@ class RoomReport(NamedTuple):
 
 
 class ClockReport(NamedTuple):
-    """One member tells another what time it is. Not part of Raft, see ``raft/apply/cluster_clock.py``."""
+    """A member's cluster time and wall clock. Not part of Raft: ``raft/apply/cluster_clock.py``."""
 
     sender: MemberId
     to: MemberId
@@ -253,9 +256,10 @@ class ClockReport(NamedTuple):
 
 
 class PayloadPiece(NamedTuple):
-    """Leader to follower: some of a large entry's data, ahead of the entry (``raft/driver/legacy_chunks.py``).
+    """Leader to follower: a chunk of a large entry's data, sent ahead of the entry.
 
-    The core only takes it as a sign of life, like a SnapshotChunk.
+    See ``raft/driver/legacy_chunks.py``. The core only takes it as a sign of life, like a
+    SnapshotChunk.
     """
 
     sender: MemberId
@@ -268,10 +272,10 @@ class PayloadPiece(NamedTuple):
 
 
 class PayloadReply(NamedTuple):
-    """Follower to leader: how much of that data it has without a gap; 0 asks to begin anew.
+    """Follower to leader: how many contiguous bytes of that data it has; 0 asks to start over.
 
-    With NO_PAYLOAD as the digest it says no more than that the follower lives. A follower needs
-    that while a long message is still arriving, because it can't answer it yet.
+    With NO_PAYLOAD as the digest it is only a keepalive. A follower sends that while a long message
+    is still arriving, because it can't reply to it yet.
     """
 
     sender: MemberId
@@ -296,7 +300,7 @@ class AppendReference(NamedTuple):
     round: int
 
     def resolved(self, data: bytes) -> AppendEntries:
-        """The append that this stands for."""
+        """The AppendEntries that this refers to, given its data."""
         entry = Entry(self.prev_index + 1, self.entry_term, EntryKind.COMMAND, data)
         return AppendEntries(*self[:5], (entry,), self.commit_index, self.round)
 
@@ -306,7 +310,7 @@ class AppendReference(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """Whatever the program around this server wants to tell another. It may be lost.
+    """A best-effort message from the application on one server to another.
 
     Not part of Raft, and not seen by the core. See ``raft/driver/peers.py``.
     """
@@ -342,7 +346,7 @@ Message = (
     | Notice
 )
 
-# By the protocol that brought them. A message that is not here can't be sent.
+# Message types by the protocol that added them. A type that is not here can't be sent.
 BROUGHT_BY: Final[Mapping[int, Sequence[type[Message]]]] = {
     1: (
         *(AppendEntries, AppendReply, VoteRequest, VoteReply, TimeoutNow),

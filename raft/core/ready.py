@@ -11,26 +11,26 @@ from raft.core.messages import Message
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Times in ticks, sizes in bytes."""
+    """The core's configuration. Times are in ticks, sizes in bytes."""
 
     heartbeat_ticks: int
-    # Each election timeout is drawn anew between these two (paper 5.2).
+    # Each election timeout is random between these two (paper 5.2).
     election_ticks_min: int
     election_ticks_max: int
     # raft/core/election_timer.py explains these. If the leader's process is known to be dead, the others
     # stand for election one after the other, this far apart.
     dead_leader_ticks: int = 10
-    # A server that has just started asks all voters after pauses between this and twice this.
+    # A server that has just started repeats its pre-vote after pauses of one to two times this.
     ask_all_ticks: int = 10
     # In both cases a server that has voted waits this long for the outcome.
     vote_ticks: int = 50
     # Entries in one message, unless a single one is larger.
     append_bytes_max: int = 1024 * 1024
-    # A longer command goes into the log in parts of the second size (raft/requests/chunked_writes.py). On a link
-    # of 10 Mbit/s, others wait 0.2 s for a part.
+    # A longer command is logged in chunks of the second size (raft/requests/chunked_writes.py). On
+    # a link of 10 Mbit/s, other writes wait 0.2 s for a chunk.
     long_bytes: int = 1024 * 1024
     part_bytes: int = 256 * 1024
-    # The leader drops the parts of a write that has not moved for this long.
+    # The leader drops the chunks of a write that has made no progress for this long.
     stalled_ticks_max: int = 3000
     # While this much waits for a majority, new proposals are refused. So memory stays bounded.
     uncommitted_bytes_max: int = 128 * 1024 * 1024
@@ -45,7 +45,7 @@ class RaftConfig:
 
 
 class Role(StrEnum):
-    """The part that a server has in its current term."""
+    """A server's Raft role in its current term."""
 
     FOLLOWER = "FOLLOWER"
     PRE_CANDIDATE = "PRE_CANDIDATE"
@@ -78,7 +78,7 @@ class EntriesOnDisk:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotDue:
-    """Instead of an append: the log no longer has what this follower needs, so send it a state.
+    """Returned instead of an append: the follower needs compacted entries, so send a snapshot.
 
     Call ``snapshot_started`` at once, or this comes again, and ``snapshot_ended`` when it is over.
     """

@@ -3,7 +3,8 @@
 Every node has a state machine and gives it the same commands in the same order, so all of them hold
 the same state. Raft never looks into a command, a result or a snapshot.
 
-Rule 1: ``apply`` depends on the state and the entries alone: no clock, no chance, no local setting.
+Rule 1: ``apply`` is deterministic. It depends only on the state and the entries: no clock,
+randomness or local setting.
 Rule 2: ``apply``, ``begin_save`` and ``SnapshotWriter.install`` are never called at the same time.
 All else may be called on any thread at any time, so the machine needs a lock of its own.
 """
@@ -18,22 +19,22 @@ from raft.core.chunks import Parts
 from raft.core.entries import Entry
 from raft.core.membership import Snapshot
 
-# How long the entries of one call may take to apply: the thread may have peers to listen to.
+# Time budget for one call of ``apply``: the calling thread may be the event loop.
 APPLY_S_MAX: Final = 0.05
 
 
 class StateMachine(Protocol):
-    """Derive from it: only the methods without a default have to be written."""
+    """The replicated state machine. Subclasses must implement the methods without a default."""
 
     # Where in the log the state stood when it was loaded. Raft goes on from there.
     position: Snapshot
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[object]:
-        """Apply the next entries of the log in order; a result for each, which its proposer gets.
+        """Apply the next log entries in order, and return a result for each one's proposer.
 
-        Entries whose kind is not COMMAND change nothing. After APPLY_S_MAX return the results that
-        there are; the rest of the entries comes again. The first one of the rest may be applied in
-        part: the next call is another ``apply`` that begins with it.
+        Entries whose kind is not COMMAND change nothing. After APPLY_S_MAX, return the results so
+        far; the remaining entries are passed again. The first of them may be partly applied: the
+        next call is another ``apply`` that starts with it.
 
         Raises NewerProgramNeededError if it does not know the first entry: the node then applies no
         more.
@@ -41,25 +42,25 @@ class StateMachine(Protocol):
         ...
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
-        """Note the state as it is now, quickly; the function that is returned then saves it.
+        """Capture the current state quickly, and return a function that saves it.
 
-        That one runs while further entries are applied, for as long as it takes. What it saves must
-        be durable when it returns: Raft drops the log behind it. Raises OSError or StateError, and
-        what was saved before must then still be there. ``position`` is to be saved too, and to be
-        found again in ``position`` after a restart.
+        That function runs while further entries are applied, for as long as it takes. The state
+        must be durable when it returns: Raft then compacts the log. It raises OSError or
+        StateError, and the previously saved state must then be intact. Save ``position`` too, and
+        restore it into ``position`` after a restart.
         """
         ...
 
     def open_snapshot(self) -> SnapshotReader:
-        """The state that was saved last, for another node. Raises OSError or StateError."""
+        """Open the last saved state, to send it to another node. Raises OSError or StateError."""
         ...
 
     def receive_snapshot(self) -> SnapshotWriter:
-        """A place for a state that another node sends. Raises OSError."""
+        """Start receiving a snapshot from another node. Raises OSError."""
         ...
 
     def is_busy(self, wait_s: float) -> bool:
-        """Whether those who read it keep it for longer than this, so that ``apply`` would have to wait."""
+        """Whether readers hold the state for longer than ``wait_s``, so that ``apply`` would block."""
         return False
 
     def hash_at(self, index: int) -> int | None:
@@ -75,20 +76,21 @@ class StateMachine(Protocol):
         return 0
 
     def stamp(self, now_ms: int) -> bytes | None:
-        """A command that only says what time it is; None if the state machine needs no time.
+        """A command that only carries a timestamp; None if the state machine needs no time.
 
         Called with the node's lock held.
         """
         return None
 
     def stamped(self, command: bytes, now_ms: int) -> bytes:
-        """The same command, which says that it is this time now. See ``RaftNode.propose_later``."""
+        """Return ``command`` with its timestamp set to ``now_ms``. See ``RaftNode.propose_later``."""
         return command
 
     def may_refuse_others(self, command: bytes) -> bool:
-        """Whether commands that come after this one may be refused because of it.
+        """Whether ``command`` may cause later commands to be refused.
 
-        Then the results of ``blind`` ones are not known beforehand any more: see ``RaftNode.propose_later``.
+        If so, the results of ``ack_before_apply`` writes are no longer known in advance: see
+        ``RaftNode.propose_later``.
         """
         return False
 
@@ -104,29 +106,29 @@ class StateMachine(Protocol):
 
     @property
     def level(self) -> int:
-        """The least level of program (``raft.core.messages.Program``) that knows all of the state."""
+        """The lowest level (``raft.core.messages.PeerVersion``) that understands the whole state."""
         return 1
 
     @property
     def protocol(self) -> int:
         """The protocol (``raft/core/version.py``) that all members speak, by an entry that was applied.
 
-        From 7 on, long commands travel in parts: then the machine must keep ``parts``.
+        From 7 on, long commands are chunked, and the machine must persist ``parts``.
         """
         return 1
 
     @property
     def parts(self) -> Parts:
-        """The long commands that have begun. Raft changes them; the machine saves and loads them."""
+        """The chunks of incomplete long commands. Raft updates them; the machine persists them."""
         return Parts()
 
     def require_program(self) -> None:
-        """Raise NewerProgramNeededError if this program can't go on from the loaded state."""
+        """Raise NewerProgramNeededError if this version can't continue from the loaded state."""
         return None
 
     @property
     def refused_when_short(self) -> str:
-        """Which writes the program refuses by itself while a disk is almost full, for a person."""
+        """Describes the writes that the application refuses while a disk is almost full."""
         return ""
 
     def bytes_free(self) -> int:
@@ -135,7 +137,7 @@ class StateMachine(Protocol):
 
 
 class SnapshotReader(Protocol):
-    """A state as bytes, which stay the same whatever is saved meanwhile."""
+    """A snapshot as bytes, unaffected by later saves."""
 
     @property
     def index(self) -> int:
@@ -143,30 +145,30 @@ class SnapshotReader(Protocol):
 
     @property
     def size_bytes(self) -> int:
-        """How long it is."""
+        """The snapshot's total size."""
 
     def read(self, offset: int, bytes_max: int) -> bytes:
         """Bytes from ``offset`` on; any thread. Raises OSError, also after ``close``."""
 
     def close(self) -> None:
-        """Free what it takes."""
+        """Release the snapshot's resources."""
 
 
 class SnapshotWriter(Protocol):
-    """A state that arrives: ``write`` all of it, ``finish``, ``install``, and always ``abort``."""
+    """An incoming snapshot: ``write`` all of it, ``finish``, ``install``, and always ``abort``."""
 
     @property
     def received_bytes(self) -> int:
         """How much has been written."""
 
     def write(self, data: bytes) -> None:
-        """The next bytes. Raises OSError."""
+        """Append the next bytes. Raises OSError."""
 
     def finish(self) -> Snapshot:
-        """All has arrived: check it, and return its position. Raises OSError or StateError."""
+        """Verify the complete snapshot, and return its position. Raises OSError or StateError."""
 
     def install(self) -> None:
         """Replace the present state, in memory and durably on disk. Raises OSError."""
 
     def abort(self) -> None:
-        """Free what it takes. Called at the end, whether it was installed or not."""
+        """Release resources. Always called at the end, whether the snapshot was installed or not."""

@@ -4,12 +4,12 @@ A *protocol* is one number for all that servers exchange: frames, kinds of entri
 server tells its own when it connects. It sends a frame only to peers that know it, and nobody appends
 a new kind of entry before all members have agreed on its protocol (``StateMachine.protocol``).
 
-| protocol | version | brought |
+| protocol | version | added |
 |---|---|---|
 | 1 | 0.1.0 | elections, replication, snapshots, hashes of states |
-| 4 | 0.4.0 | reads on followers, cluster time, notices, large entries in pieces |
+| 4 | 0.4.0 | reads on followers, cluster time, app messages, large entries in legacy chunks |
 | 6 | 0.5.0 | proposals through followers |
-| 7 | 0.6.0 | long commands in parts, in the place of pieces; witnesses; servers tell their protocol |
+| 7 | 0.6.0 | chunked commands replace legacy chunks; witnesses; servers announce their protocol |
 
 Rule: a release that adds a frame or a kind of entry needs a new row. No row is ever changed.
 """
@@ -23,5 +23,5 @@ PROTOCOL: Final = 7
 
 FORWARDING_PROTOCOL: Final = 6
 PARTS_PROTOCOL: Final = 7
-# Up to this one, the level of a program was its protocol too.
+# Up to this protocol, servers did not announce it: their level was their protocol too.
 UNTOLD_PROTOCOL_MAX: Final = 6

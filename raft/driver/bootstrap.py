@@ -1,4 +1,4 @@
-"""The log with which a node begins.
+"""Opens or bootstraps a node's log at startup, and recovers the core from it.
 
 Nothing else uses the data directory yet. Used on the thread that starts the node.
 """
@@ -30,9 +30,10 @@ def open_log(
     keep_dropped: bool = False,
     is_witness: bool = False,
 ) -> ReplicationLog:
-    """The log of a node that keeps it to about ``log_bytes_max``.
+    """Open the write-ahead log, sized to stay at about ``log_bytes_max``.
 
-    A directory is a witness's from its first start on, or never. Raises DataDirError if it is damaged, in
+    A directory is a witness's from its first start on, or never. Raises DataDirError if it is
+    damaged, in
     use, or of the other kind (RoleError); or OSError.
     """
     segment_bytes, tail_bytes = log_bytes_max // 8, log_bytes_max // 4
@@ -49,9 +50,9 @@ def open_log(
 
 
 def found_cluster(disk: ReplicationLog, founder: Member, commands: Sequence[bytes] = ()) -> None:
-    """Make ``founder`` the only member of a new cluster, whatever its state says of members.
+    """Make ``first_member`` the only member of a new cluster, whatever its state lists.
 
-    ``commands`` are the first that the state machine gets there.
+    ``commands`` are the first that the state machine applies there.
     """
     # A restore that was interrupted may have been of a later term.
     term = max(1, disk.hard_state.term)
@@ -64,7 +65,7 @@ def found_cluster(disk: ReplicationLog, founder: Member, commands: Sequence[byte
 
 
 def fit_log(disk: ReplicationLog, position: Snapshot) -> bool:
-    """Make the log one that goes on from the saved state; True if it was emptied for that.
+    """Make the log continue from the saved state. True if it had to be emptied.
 
     A crash while a snapshot was installed leaves the log from before, which ends too early or has
     another entry there. Raises DataDirError if the log begins too late: what is between is lost.
@@ -100,7 +101,7 @@ def recovered_core(
     *,
     is_witness: bool = False,
 ) -> RaftCore:
-    """The core of a node that starts, from what its disk holds."""
+    """Build the core of a starting node from its log and snapshot."""
     return RaftCore(
         member_id,
         config.in_ticks(),

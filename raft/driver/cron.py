@@ -1,11 +1,11 @@
-"""What a node does ten times a second. It runs on the thread ``raft-applier``.
+"""Periodic tasks, run ten times a second on the thread ``raft-applier``.
 
-The leader proposes what its state machine wants by itself, such as ending what has expired. That may
-be much, so it comes in lots. The next one is made when the one before it has been applied: so no lot is
-long, and none is made while the others can't keep up.
+The leader proposes the state machine's own commands, such as expiring keys. There may be many, so
+they come in batches. The next batch is built once the previous one is applied: so batches stay
+short, and none is built while the followers can't keep up.
 
-All nodes compare their states (``raft/apply/hash_check.py``). At each heartbeat the leader asks for the hash
-of the state after one entry. A node whose state differs from the majority's stops serving.
+All nodes compare their states (``raft/apply/hash_check.py``). At each heartbeat the leader requests
+the state hash at one index. A node whose state differs from the majority's stops serving.
 """
 
 from __future__ import annotations
@@ -24,33 +24,33 @@ from raft.driver.driver import Driver
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.1
-LOT_INTERVAL_S: Final = 0.005  # between two looks whether a lot has been applied
+LOT_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
 
 
 class Upkeep:
-    """Proposes for the state machine, and compares states."""
+    """Proposes the state machine's periodic commands, and runs the hash check."""
 
     def __init__(
         self, driver: Driver, due_commands: Callable[[], Iterable[Sequence[bytes]]]
     ) -> None:
-        """``due_commands`` is asked where this node leads: what is to be proposed now, lot by lot?"""
+        """``due_commands`` is called on the leader, and returns the batches to propose now."""
         self._driver = driver
         self._core = driver.core
         self._due_commands = due_commands
         self._next_audit_s = 0.0
-        self._lots: Iterator[Sequence[bytes]] | None = None  # that are left; None: ask for new ones
-        # The term and the index of the last entry of the lot that was proposed.
+        self._lots: Iterator[Sequence[bytes]] | None = None  # remaining; None: fetch new ones
+        # The term and index of the last entry of the batch proposed last.
         self._proposed = (0, 0)
 
     def __call__(self) -> float:
-        """See to all of it once. Returns after how many seconds it is due again."""
+        """Run all tasks once. Returns the seconds until the next run is due."""
         if not self._is_waiting():
             self._propose_lot()
         self._compare_states()
         return INTERVAL_S if self._lots is None else LOT_INTERVAL_S
 
     def _is_waiting(self) -> bool:
-        """Whether a lot is under way. If this node's leadership has ended, it may be lost."""
+        """Whether a batch is proposed but not applied. After losing leadership, it may be lost."""
         term, index = self._proposed
         leads_on = self._core.role is Role.LEADER and self._core.term == term
         return leads_on and self._driver.applied_index < index
@@ -75,9 +75,9 @@ class Upkeep:
         return False
 
     def _compare_states(self) -> None:
-        """Ask the others for the hash of their state, or answer the leader's question."""
+        """Request the peers' state hashes, or reply to the leader's request."""
         driver, audit = self._driver, self._driver.audit
-        # In this order: if the index in question was applied by then, the hash there is known.
+        # In this order: if the requested index was applied by then, its hash is known.
         question, applied_index = audit.question, driver.applied_index
         hash_there = driver.machine.hash_at(question.applied_index) if question else None
         hash_here = driver.machine.hash_at(applied_index)

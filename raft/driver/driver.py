@@ -1,19 +1,20 @@
-"""The core behind one lock. The thread ``raft-loop`` does the work that a change of it makes due.
+"""The driver: guards the core with one lock, and carries out its decisions on ``raft-loop``.
 
-The core (``raft/core/consensus.py``) decides, and does nothing. Whoever changes it, with a proposal, a
-message or the time, does it within ``with driver.changing:``. That takes the lock, notes who leads
-afterwards, and wakes the loop. ``turn`` applies what is committed, answers clients, and sends to the
-peers. Another thread writes the log, and then sends what had to wait for the disk.
+The core (``raft/core/consensus.py``) only decides. Every change to it, by a proposal, a message or
+a tick, happens inside ``with driver.core_lock:``. That takes the lock, handles any change of role
+afterwards, and wakes the event loop. ``run_iteration`` applies committed entries, replies to
+clients, and sends to the peers. Another thread writes the log, and then sends the messages that had
+to wait for the disk.
 
-Rule 1: hold the lock for work in memory only, and to wake others. Work that takes longer, or another
-lock, goes into ``calls``, which the loop makes without it.
-Rule 2: whoever releases the lock and takes it again looks at role and term again.
-Rule 3: a thread that fails ends the node. A node without its timer, say, would be worse than a
+Rule 1: hold the lock only for work in memory, and to wake others. Work that is slower, or takes
+another lock, goes into ``callbacks``, which the loop runs without it.
+Rule 2: after releasing and retaking the lock, check role and term again.
+Rule 3: a thread that fails stops the node. A node without its timer, say, would be worse than a
 dead one, because the others count on it.
 
 Lock order, outermost first: a link's sending lock; this lock; the locks inside a link or another
-part of the node. The state machine has a lock of its own, so it is called without this one, except
-for its properties and ``require_program``.
+component. The state machine has its own lock, so it is called without this one, except for its
+properties and ``require_program``.
 """
 
 from __future__ import annotations
@@ -49,13 +50,13 @@ from raft.transport.links import PeerLink, PeerLinks
 
 log = logging.getLogger(__name__)
 
-# While writes flow, followers learn of a new commit index with the next entries. One that no
-# entries have taken along for this long gets a message of its own.
+# Under load, followers learn a new commit index from the next entries. If none have carried it for
+# this long, it gets its own message.
 COMMIT_NEWS_S: Final = 0.003
 
 
 class Changing:
-    """The context in which the core may be changed."""
+    """Context manager for changing the core: locks, then reacts to changes and wakes the loop."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -72,7 +73,7 @@ class Changing:
 
 
 class Driver:
-    """The core, its lock, and the parts of a node that work for it."""
+    """Owns the core, its lock, and the components that carry out the core's decisions."""
 
     def __init__(
         self,
@@ -94,10 +95,10 @@ class Driver:
         self.on_fatal = on_fatal
         self._on_step_down = on_step_down
         self.loop = loop
-        # Called in each turn when clients have their answers: the program proposes what has gathered.
-        # Returns after how many seconds it wants the next turn at the latest, or None.
+        # Called in each iteration after clients got their replies: the application proposes its
+        # accumulated writes. Returns the most seconds until the next iteration, or None.
         self.on_propose: Callable[[], float | None] = lambda: None
-        # What the loop is to call, without a lock, in this order. Any thread may add to it.
+        # Callbacks that raft-loop runs in order, without a lock. Any thread may append.
         self.calls: deque[Callable[[], object]] = deque()
         self.lock = threading.Lock()  # guards all that follows
         self.changing = Changing(self)
@@ -120,7 +121,7 @@ class Driver:
         self.cluster_clock = ClusterClock(
             identity.member_id, machine.last_stamp_ms, machine.clock_offset_ms
         )
-        # Role, term, leader and membership when ``follow_locked`` last looked.
+        # Role, term, leader and membership at the last ``after_change_locked``.
         self._seen = (Role.FOLLOWER, core.term, core.leader_id)
         self._seen_membership = Membership()
         self._led_term = 0  # the last term of which a leader is known
@@ -153,7 +154,7 @@ class Driver:
     # ---- Thread raft-loop ----------------------------------------------------------------------
 
     def turn(self) -> float | None:
-        """Do what is due; returns after how many seconds there is more to do, None if nothing waits."""
+        """Run one event loop iteration. Returns the seconds until more is due; None if idle."""
         if self.callers.has_hurried:
             self._tell_hurried()
         lent_s = self.loop.lend()
@@ -177,17 +178,17 @@ class Driver:
         # The writer comes last, because it competes for the interpreter lock.
         if ready is not None:
             self.writer.hand_over(ready)
-        # ``look`` may have brought news of what is committed.
+        # Polling the sockets may have advanced the commit index.
         if self.applier.has_work:
             return 0
         return soonest(next_s, program_s)
 
     @property
     def _may_wait_for_disk(self) -> bool:
-        """Whether the loop may write the log itself, which spares the time to wake another thread.
+        """Whether the loop may write the log itself, which saves waking another thread.
 
-        A leader has to hear its followers meanwhile. A follower may if it has no clients, or if they wait for
-        their own writes and none for a read.
+        A leader must keep reading from its followers. A follower may if it has no clients, or if
+        they wait for their own writes and none for a read.
         """
         if self.core.role is Role.LEADER:
             return False
@@ -195,7 +196,7 @@ class Driver:
         return bool(only_write) or not self.loop.has_clients
 
     def _tell_hurried(self) -> None:
-        """Followers whose callers wait hear of a commit first: then they apply it while this leader does."""
+        """Send the commit index to waiting followers first, so they apply in parallel with us."""
         with self.lock:
             self._replicate_locked()
             links = self.links.take_due()
@@ -203,11 +204,11 @@ class Driver:
             link.send()
 
     def last_turn(self) -> None:
-        """In the place of ``turn`` after a fault, when the core can't be trusted: tell those who wait."""
+        """Replaces ``run_iteration`` once the core can't be trusted: only runs the callbacks."""
         self._make_calls()
 
     def _make_calls(self) -> bool:
-        """Make the calls that have gathered; False: there are none."""
+        """Run the queued callbacks. False if there were none."""
         if not self.calls:
             return False
         while self.calls:
@@ -217,7 +218,7 @@ class Driver:
     # ---- Caller holds the lock -----------------------------------------------------------------
 
     def _replicate_locked(self) -> float | None:
-        """Queue what is due for the followers; see ``turn`` for the result."""
+        """Queue the messages due for followers. Returns a timeout like ``run_iteration``."""
         if self.core.role is not Role.LEADER:
             return None
         now_s, commit_index = time.monotonic(), self.core.log.commit_index
@@ -229,7 +230,7 @@ class Driver:
         return COMMIT_NEWS_S if flows else None
 
     def follow_locked(self) -> None:
-        """After each change of the core, before the lock is let go of: see who may go on, or must end."""
+        """React to a change of the core, before unlocking: lease, members, role and ready reads."""
         core = self.core
         self.lease.follow(core.leadership)  # before the messages of a new round leave
         if core.membership is not self._seen_membership:
@@ -241,7 +242,7 @@ class Driver:
             self.links.put([question])
 
     def _follow_role_locked(self) -> None:
-        """The role, the term or the leader has changed."""
+        """Handle a change of the role, the term or the leader."""
         core, (old_role, old_term, old_leader) = self.core, self._seen
         if core.leader_id is not None and (core.term, core.leader_id) != (old_term, old_leader):
             self.leader_changes += 1
@@ -275,7 +276,7 @@ class Driver:
         self.links.dead.intersection_update(self.links)
 
     def _on_durable(self, ready: Ready) -> Sequence[PeerLink]:
-        """This Ready is on the disk. Returns the links that have to send now."""
+        """Advance the core past a durable Ready. Returns the links that have to send now."""
         core = self.core
         core.advance(ready)
         self.follow_locked()
@@ -283,15 +284,15 @@ class Driver:
         if self.config.async_replication and core.role is Role.LEADER:
             self.callers.finish(self.callers.writes.durable(core.log.stable_index))
         if self.callers.has_hurried:
-            self._replicate_locked()  # tell waiting followers now, before the loop wakes
+            self._replicate_locked()  # notify waiting followers now, before the loop wakes
         if self.calls or core.log.commit_index > self.applier.applied_index:
             self.loop.wake()
         return self.links.take_due()
 
     def _on_halt(self, why: str) -> None:
-        """This program does not know what the others do, so it applies no more, and must not lead.
+        """Step down for good: this version can't apply the log any further.
 
-        It goes on to store and acknowledge entries. That needs no understanding of them.
+        The node still stores and acknowledges entries, which needs no understanding of them.
         """
         self.core.step_down()
         self.calls.append(partial(log.error, "%s", why))
@@ -300,25 +301,24 @@ class Driver:
         # results.
         self.callers.end_all(why)
 
-    # ---- What the members' programs understand, and what time it is ----------------------------
+    # ---- Peer versions and cluster time --------------------------- ----------------------------
 
     def outdated_locked(self) -> set[MemberId]:
-        """The voters that can't lead, because their programs do not know all that was agreed on."""
+        """The voters that can't lead, because their version is below the cluster level."""
         level = self.machine.level
         voters = self.core.membership.voters
         return {voter for voter in voters if self.links.program_of(voter).level < level}
 
     @property
     def clock_trouble(self) -> str:
-        """The fault of this machine's wall clock; "" if it has none, or nobody needs the clock."""
+        """A warning if this machine's wall clock is skewed and the clock is in use; otherwise ""."""
         return self.cluster_clock.trouble if self.machine.level > 1 else ""
 
     def tell_time_locked(self, members: Iterable[MemberId]) -> None:
-        """Tell these what time it is."""
         clock, term = self.cluster_clock, self.core.term
         self.links.put(clock.report(member_id, term) for member_id in members)
 
-    # ---- For the StateKeeper: see ``raft.driver.snapshots.Host`` --------------------------------------
+    # ---- For the Snapshotter: see ``raft.driver.snapshots.SnapshotHost`` -----------------------------
 
     @property
     def is_suspect(self) -> bool:

@@ -1,8 +1,8 @@
-"""Takes in what peers do and say.
+"""Dispatches connection events and messages from peers.
 
 The listener (``raft/transport/listener.py``) calls this on the thread ``raft-loop``, the links
-(``raft/transport/links.py``) on ``raft-peer-NAME``. Most messages are the core's. A few are for others:
-chunks of a state, proposals and reads of followers, what time it is, and hashes of states.
+(``raft/transport/links.py``) on ``raft-peer-NAME``. Most messages go to the core. The rest go to
+other components: snapshot chunks, followers' proposals and reads, clock reports and state hashes.
 """
 
 from __future__ import annotations
@@ -50,24 +50,24 @@ _NOT_FOR_THE_CORE: Final = {
 
 
 class Inbox:
-    """Takes in what comes from the peers."""
+    """Routes peer events and messages to the core and the other components."""
 
     def __init__(self, driver: Driver, on_notice: Callable[[bytes], None]) -> None:
         self._driver = driver
         self._core = driver.core
         self._links = driver.links
         self._on_notice = on_notice
-        self._told_alive_s = 0.0  # when the leader was last told that this node lives
+        self._told_alive_s = 0.0  # when the leader was last sent a keepalive
 
     @property
     def identity(self) -> Identity:
-        """Who the peers are connected to."""
+        """This node's identity, for the handshake."""
         return self._driver.identity
 
     # ---- Connections ---------------------------------------------------------------------------
 
     def on_connected(self, hello: Hello) -> None:
-        """A peer has dialled this node."""
+        """Handle a new inbound connection from a peer."""
         peer = Member(hello.sender, hello.node_id, hello.host, 0, hello.peer_port, voter=False)
         with self._driver.changing:
             self._links.connected[hello.sender] = hello.boot_id
@@ -75,18 +75,18 @@ class Inbox:
             # This node may not know the peer as a member: the leader may be new, or this node. The
             # peer must get its answers all the same.
             self._driver.calls.append(self._links.to(peer))
-            # Answers on the peer's old connection may be lost, so begin anew.
+            # Replies on the peer's old connection may be lost, so probe again.
             self._core.leadership.link_up(hello.sender)
         self._driver.keeper.resend(hello.sender)
 
     def on_disconnected(self, member_id: MemberId) -> None:
-        """A peer's connection to this node is gone."""
+        """Handle the loss of a peer's inbound connection."""
         with self._driver.changing:
             self._links.connected.pop(member_id, None)
             self._weigh_death_locked(member_id)
 
     def on_link_up(self, member_id: MemberId) -> None:
-        """A peer has accepted this node's connection."""
+        """Handle a peer accepting this node's outbound connection."""
         with self._driver.changing:
             self._links.dead.discard(member_id)
             if (link := self._links.get(member_id)) is not None:
@@ -99,7 +99,7 @@ class Inbox:
         self._driver.keeper.resend(member_id)
 
     def on_peer_dead(self, member_id: MemberId) -> None:
-        """A peer's port shows that its process has ended."""
+        """Handle evidence from a peer's port that its process has exited."""
         with self._driver.changing:
             self._links.dead.add(member_id)
             self._weigh_death_locked(member_id)
@@ -111,7 +111,7 @@ class Inbox:
     # ---- Messages ------------------------------------------------------------------------------
 
     def on_messages(self, messages: Sequence[Message]) -> None:
-        """All that a peer has sent by now: it costs one write to the log, and gets one answer.
+        """Process a batch of messages from one peer, at the cost of one log write and one reply.
 
         Raises FrameError for a message that no server of ours can have sent.
         """
@@ -151,7 +151,7 @@ class Inbox:
                 self._driver.cluster_clock.hear(message)
 
     def _hand_on_locked(self, message: Message) -> None:
-        """Messages that the core only takes for a sign of life, and others have work with."""
+        """Route snapshot and legacy chunk messages, which the core only counts as signs of life."""
         if message.term != self._core.term:
             return
         keeper = self._driver.keeper
@@ -165,7 +165,7 @@ class Inbox:
                 self._answer_payload_locked(message.digest, received_bytes)
 
     def _take_report_locked(self, report: HashReport) -> None:
-        """A hash of another node's state, or the verdict on this one's."""
+        """Handle a hash check request, reply or verdict, and stop serving if the state differs."""
         core, audit, calls = self._core, self._driver.audit, self._driver.calls
         if report.term != core.term:
             return
@@ -183,13 +183,13 @@ class Inbox:
     # ---- Reads of followers (see ``raft/requests/follower_reads.py``) -----------------------------------
 
     def _answer_read_locked(self, question: ReadIndexRequest) -> None:
-        """A follower asks what its reads have to see: begin a read for it, which ends in the answer."""
+        """Start a read for a follower. Continues in ``_post_read_index`` on raft-loop."""
         if question.term != self._core.term:
             return
         deadline_s = self._driver.callers.deadline_s()
         answer = partial(self._post_read_index, question)
         reader = Pending(question.term, deadline_s, answer, needs_stamp=question.needs_stamp)
-        with suppress(RaftError):  # it asks again, or another server
+        with suppress(RaftError):  # the follower retries, here or elsewhere
             self._driver.callers.read(reader, asked_by=question.sender)
 
     def _post_read_index(self, question: ReadIndexRequest, reader: Pending) -> None:
@@ -202,10 +202,10 @@ class Inbox:
                 )
             )
 
-    # ---- Long messages, and the pieces of older leaders (see ``raft/driver/legacy_chunks.py``) ---------------
+    # ---- Long messages, and legacy chunks (see ``raft/driver/legacy_chunks.py``) ----
 
     def on_bytes(self, member_id: MemberId) -> None:
-        """Some of a long message has come from this peer, which is a sign of life already."""
+        """Count a partly received long message as a sign of life from this peer."""
         with self._driver.changing:
             # A leader of the first protocol can't learn that this node lives, and soon steps down.
             # So it is not waited for.
@@ -213,7 +213,7 @@ class Inbox:
                 self._say_alive_locked()
 
     def _say_alive_locked(self) -> None:
-        """Show the leader that this node lives, while a long message arrives.
+        """Send the leader a keepalive while a long message is arriving.
 
         There is nothing to answer yet, and a leader that gets no answers steps down.
         """
@@ -230,7 +230,7 @@ class Inbox:
             self._links.put([PayloadReply(*ids, digest, size_bytes, size_bytes)])
 
     def _resolved_locked(self, reference: AppendReference) -> AppendEntries:
-        """The append that this stands for, with its data.
+        """Turn an AppendReference into the AppendEntries with its data.
 
         If the data is no longer held, only a sign of life is left of the append, and the leader is
         told to send the data again.

@@ -1,12 +1,12 @@
-"""Whether this node is fit to lead.
+"""Decides whether this node is eligible to lead.
 
-- Its disk hangs: it lets another one lead. The heartbeats would still flow, but clients would wait.
-- Its disk is almost full: it refuses what takes room. If another voter's disk has room, that one is
-  to lead.
-- It has much to apply yet, or can't apply what the others do, or its state is wrong: it does not
-  stand for election.
+- Its disk hangs: it steps down. Heartbeats would still flow, but clients would wait.
+- Its disk is almost full: it rejects writes that need space. If another voter has free space, it
+  transfers leadership to that one.
+- It is far behind in applying, can't apply the log, or has a corrupt state: it does not campaign.
 
-``raft/storage/disk_health.py`` observes the disk. Called by the thread ``raft-timer``, with the node's lock held.
+``raft/storage/disk_health.py`` monitors the disk. Called by the thread ``raft-timer``, with the
+node's lock held.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ RELIEF_PAUSE_S: Final = 10.0
 
 
 class Fitness:
-    """Follows what this node can do for the cluster at the moment."""
+    """Keeps a node with a bad disk or a lagging or corrupt state from leading."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -37,7 +37,7 @@ class Fitness:
         self._relief_due_s = 0.0  # when another voter may be asked to lead again
 
     def tick_locked(self, ticks: int) -> None:
-        """Some time has passed: see whether this node is still fit."""
+        """Re-evaluate eligibility after ``ticks`` have passed."""
         core, disk_health, applier = self._core, self._disk_health, self._driver.applier
         changed = disk_health.tick(
             ticks, core.config.election_ticks_min, is_writing=core.is_writing
@@ -63,16 +63,18 @@ class Fitness:
     def _follow_room_locked(self) -> None:
         core, callers = self._core, self._driver.callers
         refused = callers.room_trouble
-        if core.leadership.heir is None:  # else writes are held, and the next leader has room
+        if core.leadership.heir is None:  # else writes are held, and the next leader has space
             callers.room = (
                 core.leadership.room(core.room) if core.role is Role.LEADER else core.room
             )
         if (refuses := callers.room_trouble) != refused and core.role is Role.LEADER:
             callers.tell_room()
-            self._say(logging.WARNING, refuses or "there is room again: writes are taken")
+            self._say(
+                logging.WARNING, refuses or "disk space is available again: writes are accepted"
+            )
 
     def _relieve_locked(self) -> None:
-        """If this leader's disk is almost full, let a voter lead whose disk has room."""
+        """If this leader's disk is almost full, transfer leadership to a voter with free space."""
         core = self._core
         heir = core.leadership.heir_with_room(core.room)
         if heir is None or core.leadership.heir or time.monotonic() < self._relief_due_s:

@@ -1,15 +1,17 @@
-"""Large entries that a leader of protocol 4 to 6 sends in pieces.
+"""Receives large entries that a leader of protocol 4 to 6 sends in legacy chunks.
 
-Such a leader sends the data first, named by its digest. The append then only refers to it
-(``AppendReference``). This version sends no pieces (``raft/core/chunks.py`` has its way), but has to take them
-while a cluster is upgraded.
+Such a leader sends the data first, identified by its digest. The append then only refers to it
+(``AppendReference``). This version sends no legacy chunks (see ``raft/core/chunks.py``), but must
+accept them during a rolling upgrade.
 
-Rule 1: the digest of the data is its name. So a reference can't bring in other bytes than the leader's.
-Rule 2: the follower answers each piece with how much it has without a gap. The leader goes on from
+Rule 1: data is addressed by its digest, so a reference can't resolve to other bytes than the
+leader's.
+Rule 2: the follower answers each chunk with its count of contiguous bytes. The leader resumes from
 there, whatever was lost.
-Rule 3: the follower holds the data in memory, up to a limit, and may forget it. Then it is sent again.
+Rule 3: the follower buffers the data in memory, up to a limit, and may evict it. Then it is sent
+again.
 
-No I/O, and no lock of its own: the node's.
+No I/O. Guarded by the node's lock.
 """
 
 from __future__ import annotations
@@ -32,24 +34,24 @@ HELD_AFTER_S: Final = 3.0
 
 @dataclass(slots=True)
 class _Held:
-    """Data of which a piece has arrived, or all."""
+    """The data of one large entry, partly or fully received."""
 
     size_bytes: int
     until_s: float
     buffer: BytesIO = field(default_factory=BytesIO)  # it gives its bytes without copying them
-    # Grows with each piece. To hash everything at the end would take a tenth of a second.
+    # Updated with each chunk. Hashing everything at the end would take a tenth of a second.
     hash: blake2b = field(default_factory=lambda: blake2b(digest_size=DIGEST_BYTES))
 
 
 class Pieces:
-    """The data that this follower holds for entries to come."""
+    """Buffers the data of large entries on a follower until their appends arrive."""
 
     def __init__(self, bytes_max: int = HELD_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._held: dict[bytes, _Held] = {}  # by digest; the one that grew last is at the end
 
     def take(self, piece: PayloadPiece, now_s: float) -> int:
-        """Keep this piece, if it continues what is held. Returns how much is held without a gap."""
+        """Buffer ``chunk`` if it is the next one. Returns the count of contiguous bytes buffered."""
         held = self._held.pop(piece.digest, None) or _Held(piece.size_bytes, 0.0)
         if (piece.offset, piece.size_bytes) == (held.buffer.tell(), held.size_bytes):
             held.buffer.write(piece.data)
@@ -67,7 +69,7 @@ class Pieces:
         return sum(held.buffer.tell() for held in self._held.values())
 
     def get(self, digest: bytes, now_s: float) -> bytes | None:
-        """The data with this name, for its entry; None if it is not complete here."""
+        """The data with this digest; None if it is not complete."""
         held = self._held.get(digest)
         if held is None or held.buffer.tell() < held.size_bytes:
             return None
@@ -75,6 +77,5 @@ class Pieces:
         return held.buffer.getvalue()
 
     def forget_old(self, now_s: float) -> None:
-        """Forget data that has waited too long."""
         for digest in [d for d, held in self._held.items() if held.until_s < now_s]:
             del self._held[digest]

@@ -1,8 +1,9 @@
-"""Writes the log, on a thread of its own.
+"""Writes the log on its own thread, with group commit.
 
-The core hands out one Ready at a time (``RaftCore.ready``): entries, term and vote to be written,
-and messages that may leave only afterwards. What gathers meanwhile is the next Ready: so one sync of
-the disk serves many clients. On a quick disk a follower mostly writes in the loop (``Driver.turn``).
+The core hands out one Ready at a time (``RaftCore.ready``): entries, term and vote to write, and
+messages that may be sent only afterwards. Whatever accumulates meanwhile forms the next Ready, so
+one sync serves many clients. On a fast disk a follower mostly writes inline in the event loop
+(``Driver.run_iteration``).
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLink
 from raft.util.histogram import Durations
 
-# At the disk's room: while there are writes, and while there are none.
+# How often free disk space is checked: during writes, and when idle.
 LOOK_INTERVAL_S: Final = 0.1
 IDLE_LOOK_S: Final = 1.0
 QUICK_S: Final = 0.001
-RETRY_S: Final = 0.2  # where the disk refuses
+RETRY_S: Final = 0.2  # after the disk has refused a write
 
 
 class LogWriter:
-    """Writes each Ready, and lets its messages go."""
+    """Persists each Ready, and then sends its messages."""
 
     def __init__(
         self,
@@ -53,11 +54,11 @@ class LogWriter:
         self._disk_health = disk_health
         self._on_durable = on_durable
         self._stopping = False
-        self._is_quick = True  # the last write of entries
-        self._flows = False  # there were some since the last look at the room
-        self.writes = Durations()  # to the disk, with their syncs
+        self._is_quick = True
+        self._flows = False  # since the last disk space check
+        self.writes = Durations()  # including the syncs
         self._milestones = milestones
-        # None: nothing, look whether to stop.
+        # None only wakes the thread, to check whether to stop.
         self._handed: SimpleQueue[Ready | None] = SimpleQueue()
         # Held by the thread that changes the log on disk. It takes and waits for nothing else
         # meanwhile.
@@ -66,7 +67,7 @@ class LogWriter:
     # ---- Thread raft-log-writer ----------------------------------------------------------------
 
     def run(self) -> None:
-        """Write what is due, until stopped. Look at the disk's room."""
+        """Write queued Readys and check the free disk space, until stopped."""
         next_look_s = 0.0
         ready: Ready | None = None
         while not self._stopping:
@@ -82,7 +83,7 @@ class LogWriter:
                 self._disk_health.look()
 
     def _write(self, ready: Ready) -> Ready | None:
-        """Write it, and return what has gathered meanwhile."""
+        """Write ``ready``, retrying while the disk refuses. Returns the next Ready, if any."""
         while not self._is_written(ready):
             if self._stopping:
                 return None
@@ -90,7 +91,7 @@ class LogWriter:
         return self._let_go(ready)
 
     def _let_go(self, ready: Ready) -> Ready | None:
-        """Send its messages, and return the next one if that is due."""
+        """Advance the core and send the messages of a durable Ready. Returns the next, if any."""
         with self._lock:
             links = self._on_durable(ready)
             gathered = self._core.ready()
@@ -99,7 +100,7 @@ class LogWriter:
         return gathered
 
     def _is_written(self, ready: Ready) -> bool:
-        """Write it. If the disk has no room, return False: nothing was changed, so try again."""
+        """Write ``ready``. False if the disk refused: nothing was changed, so try again."""
         began_s = time.monotonic()
         try:
             with self._changing_disk:
@@ -124,7 +125,7 @@ class LogWriter:
     # ---- Thread raft-loop ----------------------------------------------------------------------
 
     def write_if_quick(self) -> None:
-        """Write what is due, if that can't take long. Otherwise it is for raft-log-writer."""
+        """Write the pending Ready on this thread if the disk is fast and idle."""
         if not self._is_quick or self._changing_disk.locked() or not self._core.has_ready:
             return
         with self._lock:
@@ -135,13 +136,13 @@ class LogWriter:
             self._handed.put(ready)
 
     def hand_over(self, ready: Ready) -> None:
-        """Have raft-log-writer write this. Until that is done, there is no other."""
+        """Queue ``ready`` for raft-log-writer. The core issues no other until it is written."""
         self._handed.put(ready)
 
     # ---- Any thread ----------------------------------------------------------------------------
 
     def drop_before(self, index: int) -> None:
-        """Let go of the entries before ``index``, which a durable state covers."""
+        """Compact the log before ``index``, which a durable state covers."""
         with self._changing_disk:
             with self._lock:
                 # Entries that others hold may be applied, and saved, before this disk is known to
@@ -152,6 +153,6 @@ class LogWriter:
             self._core.compacted_to(first_index)
 
     def stop_locked(self) -> None:
-        """Let ``run`` end."""
+        """Make ``run`` return."""
         self._stopping = True
         self._handed.put(None)

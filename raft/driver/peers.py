@@ -1,4 +1,4 @@
-"""The other nodes, as the program around this one sees them: who lives, and notices to them.
+"""The application's view of the other nodes: liveness, versions and app messages.
 
 None of this is part of Raft. Any thread may call it.
 """
@@ -16,7 +16,7 @@ from raft.transport.peer_auth import Trust
 
 
 class Peers:
-    """What this node's links know, and can carry."""
+    """Liveness queries and best-effort messaging over this node's peer links."""
 
     def __init__(self, driver: Driver, boot_id: str, trust: Trust) -> None:
         self._lock, self._core, self._links = driver.lock, driver.core, driver.links
@@ -28,7 +28,7 @@ class Peers:
     def is_alive(self, member_id: MemberId, *, but_for: str = "") -> bool:
         """Whether this member's process is known to run.
 
-        A process with the boot id ``but_for`` does not count.
+        A process with the boot id ``except_boot_id`` does not count.
         """
         if member_id == self._me:
             return self._boot_id != but_for
@@ -43,20 +43,20 @@ class Peers:
             return self._links.runs(member_id, boot_id)
 
     def who_listens(self, there: Member) -> Hello | Refused | None:
-        """Who answers at this member's peer port; see ``raft.transport.admin_requests.who_listens``."""
+        """Find out which node listens at this member's peer port; see ``raft.transport.admin_requests``."""
         return who_listens(self._identity, self._boot_id, self._program, there, self._trust)
 
     def meet(self, peer: Member) -> None:
-        """Dial this member there, where it was found, whatever the log says of its address."""
+        """Dial this member at its discovered address, whatever the log says."""
         with self._lock:
             dial = self._links.to(peer)
         dial()
 
     def tell_others(self, data: bytes, *, level: int = 0) -> None:
-        """Let each node to which there is a link know this, in the order of these calls. It may be lost.
+        """Send an app message to every linked node, in call order. It may be lost.
 
-        Programs below ``level`` do not get it, nor does the witness. Takes no lock, so that it may be called
-        with any.
+        Nodes below ``level`` do not get it, nor does the witness. Takes no lock, so it may be
+        called with any held.
         """
         me, term = self._me, self._core.term
         witness_id = self._core.membership.witness_id
@@ -66,13 +66,14 @@ class Peers:
 
     @property
     def notice_gaps(self) -> Mapping[MemberId, int]:
-        """How often each node may have missed what others were told. When that grows, it hears again."""
+        """For each node, how often it may have missed broadcasts. Grows when delivery resumes."""
         return {member_id: link.gaps_count for member_id, link in list(self._links.items())}
 
     def others(self) -> dict[MemberId, str]:
-        """The other nodes by their names, but for the witness and those that have certainly ended.
+        """The other nodes' names by member id, except the witness and nodes known to be dead.
 
-        A node that has just joined learns its fellow members with the log. By then they have dialled it.
+        A node that has just joined learns its fellow members with the log. By then they have
+        dialled it.
         """
         known = {member.member_id: member.node_id for member in self._core.membership.members}
         known |= {member_id: link.peer.node_id for member_id, link in list(self._links.items())}
@@ -84,7 +85,7 @@ class Peers:
         }
 
     def tell(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
-        """Let one node know this. False: it can't hear it or answer now, or its program has a lower level."""
+        """Send an app message to one node. False if it is not connected both ways, or below ``level``."""
         link = self._links.get(member_id)
         can_answer = link is not None and link.is_up and member_id in self._links.connected
         if link is None or not can_answer or link.program.level < level:
@@ -93,7 +94,7 @@ class Peers:
         return True
 
     def unproved(self) -> list[str]:
-        """The other members that have not proved, on a link that is up, that they know our secret."""
+        """The other members that have not authenticated with our secret on a live link."""
         with self._lock:
             me = self._me
             return [
@@ -106,7 +107,7 @@ class Peers:
             ]
 
     def programs(self) -> Sequence[Program]:
-        """The programs of the other members; the first program for one that is not heard now."""
+        """The versions of the other members; FIRST_VERSION for one that is not known to be alive."""
         with self._lock:
             return [
                 self._links.program_of(m.member_id)

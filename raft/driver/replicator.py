@@ -1,8 +1,8 @@
-"""Sends each follower what it needs.
+"""Sends each follower its next entries, from memory or disk, or schedules a snapshot.
 
-The core decides what that is (``raft/core/leadership.py``). Most often the core has it in memory. Old entries
-are read from the disk by the thread ``state-mover``, because the loop must not wait for a disk. If even
-the disk has them no more, a snapshot is asked for.
+The core decides what to send (``raft/core/leadership.py``), and usually has it in memory. Older
+entries are read from disk by the thread ``state-mover``, because the event loop must not block on a
+disk. If they are compacted, a snapshot is requested.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Replicator:
         move: Callable[[Callable[[], None]], None],
         on_snapshot_due: Callable[[MemberId, int], None],
     ) -> None:
-        """``move(call)`` has the thread ``state-mover`` make this call.
+        """``submit_task(call)`` runs ``call`` on the thread ``state-mover``.
 
         ``on_snapshot_due(member_id, match_index)`` is called if the log lacks what one needs.
         """
@@ -48,9 +48,10 @@ class Replicator:
     # ---- Caller holds the node's lock ----------------------------------------------------------
 
     def queue_due_locked(self, *, tells_commit: bool, hurried: Container[MemberId] = ()) -> None:
-        """Queue what is due by now.
+        """Queue the appends that are due.
 
-        A new commit index is a reason for a message if ``tells_commit``, and for ``hurried`` followers.
+        A new commit index gets its own message if ``send_commit``, and for followers in
+        ``awaiting_commit``.
         """
         for member_id, link in self._links.items():
             if not link.is_up:
@@ -74,7 +75,8 @@ class Replicator:
         entries = self._read(due)
         with self._changing:
             self._moving.discard(member_id)
-            # Nothing is sent if the follower needs others by now: the next turn sees to those.
+            # Nothing is sent if the follower needs other entries by now: the next iteration sends
+            # those.
             if append := self._core.leadership.append_with(member_id, entries):
                 self._links.put([append])
 

@@ -1,18 +1,19 @@
-"""Saves and sends the state, and compacts the log.
+"""Saves snapshots, transfers them to followers, and compacts the log.
 
 A follower that needs entries which the log has dropped gets a *snapshot* instead: a copy of the
 saved state, in chunks. It answers each chunk, and then gets the next.
 
-Rule 1: the log lets go of an entry only when a durable state holds its effect (paper section 7).
-Rule 2: a received state is complete, checked and durable before the core hears of it and the log is
-emptied. A crash between any two steps leaves a state and a log that fit
-(``raft.driver.bootstrap.fit_log``).
-Rule 3: a transfer may be interrupted anywhere. If a chunk comes again, the answer says what is here
-already. If one is missing, both sides begin anew.
-Rule 4: each side gives a transfer up only when the other one is silent. To install a large state may
+Rule 1: an entry is compacted only when a durable state holds its effect (paper section 7).
+Rule 2: a received snapshot is complete, verified and durable before the core learns of it and the
+log is emptied. A crash between any two steps leaves a state and a log that can be reconciled
+(``raft.driver.bootstrap.reconcile_log``).
+Rule 3: a transfer may be interrupted anywhere. A duplicate chunk is answered with the bytes
+received so far. If one is missing, both sides start over.
+Rule 4: each side gives a transfer up only when the other one is silent. To install a large state
+may
 take minutes, so the follower goes on answering meanwhile.
 
-The driver (``raft/driver/driver.py``) calls this, and is called back through ``Host``.
+The driver (``raft/driver/driver.py``) calls this, and is called back through ``SnapshotHost``.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ CHUNK_BYTES: Final = 256 * 1024
 # After this long the state is saved even if the log is short, so that a restart has little to
 # apply.
 SAVE_INTERVAL_S: Final = 60.0
-# Each save comes after a random share, from this on, of that time or of the log that makes it due.
-# Nodes whose logs grow alike would otherwise save at the same moment, and no majority would be free
-# to answer clients.
+# Jitter: each save comes after a random fraction, at least this, of that interval or of the log
+# size that triggers it. Otherwise nodes would save simultaneously, and no majority would be free to
+# serve clients.
 SAVE_SHARE_MIN: Final = 0.5
 POLL_S: Final = 0.5
 RESEND_S: Final = 3.0
@@ -52,10 +53,10 @@ RETRY_S: Final = 5.0
 # After this much silence a transfer is given up. The leader frees its copy of the state and the log
 # behind it, the follower what it has received.
 SILENCE_S: Final = 120.0
-# The log keeps what a live follower needs next, also while that gets a snapshot. Otherwise it would soon
-# need another one. For this the log may grow to this many times its usual size or, on a disk with room,
-# this many times the last snapshot or PINNED_BYTES_MIN: two large commands fill a short log, and a
-# large snapshot takes long to send.
+# The log retains what a live follower needs next, also while it receives a snapshot; otherwise it
+# would soon need another. For this the log may grow to this many times its usual size or, with
+# enough free disk, this many times the last snapshot or PINNED_BYTES_MIN: two large commands fill a
+# short log, and a large snapshot takes long to send.
 PINNED_FACTOR: Final = 4
 PINNED_BYTES_MIN: Final = 64 * 1024 * 1024
 PINNED_AFTER_S: Final = 10.0  # for a follower that has just installed a snapshot
@@ -69,7 +70,7 @@ BEHIND_S: Final = 60.0
 
 
 class Host(Protocol):
-    """The methods of the node that ``StateKeeper`` calls. Each takes the locks that it needs."""
+    """The driver's methods that ``Snapshotter`` calls. Each takes the locks that it needs."""
 
     @property
     def is_suspect(self) -> bool:
@@ -83,16 +84,16 @@ class Host(Protocol):
         """The applied index, and a function that saves the state as it is there."""
 
     def position_for(self, member_id: MemberId, index: int) -> Snapshot | None:
-        """What this follower gets instead of the state at ``index``, if it is the witness."""
+        """The position to send instead of the state at ``index``, if this follower is the witness."""
 
     def live_match_indexes(self) -> list[int]:
         """The match index of each follower that is connected and answers; none unless this node leads."""
 
     def drop_log(self, index: int) -> None:
-        """Let go of the entries before ``index``, on disk and in the core."""
+        """Drop the entries before ``index``, on disk and in the core."""
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
-        """This follower now has the state at ``index``. None: the transfer has failed."""
+        """Report that this follower installed the snapshot at ``index``; None: the transfer failed."""
 
     def post(self, message: Message) -> None:
         """Send this message. It may be lost."""
@@ -100,10 +101,10 @@ class Host(Protocol):
     def answer_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
     ) -> None:
-        """Answer this chunk of the leader's."""
+        """Send the leader the reply to ``chunk``."""
 
     def install(self, snapshot: Snapshot, replace_state: Callable[[], None]) -> bool:
-        """Call ``replace_state``, which puts a received state in the place of this node's.
+        """Call ``replace_state``, which replaces this node's state with a received snapshot.
 
         If this node has got as far by itself, do nothing and return False.
         """
@@ -111,7 +112,7 @@ class Host(Protocol):
 
 @dataclass
 class _Outgoing:
-    """The transfer of a state to one follower."""
+    """A snapshot being sent to one follower."""
 
     member_id: MemberId
     reader: SnapshotReader
@@ -124,7 +125,7 @@ class _Outgoing:
 
 @dataclass
 class _Incoming:
-    """The transfer of a state to this node."""
+    """A snapshot being received by this node."""
 
     last_chunk: SnapshotChunk
     writer: SnapshotWriter
@@ -133,9 +134,10 @@ class _Incoming:
 
 
 class StateKeeper:
-    """Saves this node's state, and moves states between nodes.
+    """Saves this node's state, and sends and receives snapshots.
 
-    The thread ``state-flusher`` saves, opens and installs. The thread ``state-mover`` reads and writes
+    The thread ``state-flusher`` saves, opens and installs. The thread ``state-mover`` reads and
+    writes
     the chunks.
     """
 
@@ -167,7 +169,7 @@ class StateKeeper:
         self._behind_s: dict[MemberId, float] = {}  # when it was last seen that they can't keep up
         self._incoming: _Incoming | None = None
         self._stopping = False
-        # What state-mover is to do, in this order; None: end.
+        # Tasks that state-mover runs in order; None stops it.
         self.moves: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         # Held while the state is saved or replaced. Guards the following fields. Taken before any
         # other lock.
@@ -177,12 +179,12 @@ class StateKeeper:
         self._saved_log_bytes = 0  # the size of the log after the last save
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
         self._is_log_pinned = False  # entries that the last save covers are kept for a follower
-        self.trouble = ""  # why the state can't be saved, for a person; "" if it can
+        self.trouble = ""  # why the state can't be saved; "" if it can
 
     # ---- Any thread, any lock held -------------------------------------------------------------
 
     def lead(self, term: int) -> None:
-        """This node leads in ``term``. 0: it does not lead, so its transfers have ended."""
+        """Set the term in which this node leads; 0: none. A change cancels outgoing transfers."""
         with self._lock:
             if term != self._term:
                 self._term = term
@@ -194,7 +196,7 @@ class StateKeeper:
                 self._due.notify()
 
     def want(self, member_id: MemberId, match_index: int) -> None:
-        """The log has dropped what this follower needs. Their logs agree up to ``match_index``."""
+        """Schedule a snapshot for this follower, whose log matches up to ``match_index``."""
         with self._lock:
             installed_index, _ = self._installed.get(member_id, (0, 0.0))
             if self._is_pinned_locked(member_id) and match_index <= installed_index:
@@ -212,20 +214,20 @@ class StateKeeper:
         return time.monotonic() - installed_s < PINNED_AFTER_S
 
     def progress(self) -> dict[MemberId, float]:
-        """The followers that are getting a snapshot, and which share of it they have."""
+        """The fraction of its snapshot that each receiving follower has."""
         with self._lock:
             waiting = dict.fromkeys(self._wanted, 0.0)
             sent = {m: out.offset / out.reader.size_bytes for m, out in self._outgoing.items()}
             return waiting | sent
 
     def resend(self, member_id: MemberId) -> None:
-        """The connection is new, so the last chunk to this follower may be lost: send it again."""
+        """Send the last chunk to this follower again: it may have been lost with a connection."""
         self.moves.put(partial(self._resend, member_id))
 
     # ---- Thread state-mover --------------------------------------------------------------------
 
     def run_moves(self) -> None:
-        """Move chunks until ``stop``."""
+        """The thread state-mover: run the queued tasks until ``stop``."""
         while (move := self.moves.get()) is not None:
             move()
 
@@ -256,7 +258,7 @@ class StateKeeper:
         )
 
     def on_reply(self, reply: SnapshotReply) -> None:
-        """A follower has answered a chunk that was sent in this term."""
+        """Handle a follower's reply to a chunk of this term, and send the next chunk."""
         with self._lock:
             outgoing = self._outgoing.get(reply.sender)
             if outgoing is None or outgoing.snapshot_id != reply.snapshot_id:
@@ -264,7 +266,8 @@ class StateKeeper:
             outgoing.heard_s = time.monotonic()
             index = None
             if reply.outcome is SnapshotOutcome.INSTALLED:
-                # Note it before the transfer ends, so that _drop_log keeps what comes next.
+                # Record it before the transfer ends, so that _compact_log keeps the following
+                # entries.
                 index = outgoing.reader.index
                 self._installed[reply.sender] = (index, time.monotonic())
             if reply.outcome is not SnapshotOutcome.MORE:
@@ -283,7 +286,7 @@ class StateKeeper:
 
     @property
     def is_receiving(self) -> bool:
-        """Whether another node sends its state to this one."""
+        """Whether a snapshot is being received."""
         return self._incoming is not None
 
     def left_behind(self, membership: Membership) -> tuple[str, ...]:
@@ -297,7 +300,7 @@ class StateKeeper:
         return tuple(m.node_id for m in membership.members if m.member_id in behind)
 
     def on_chunk(self, chunk: SnapshotChunk) -> None:
-        """A chunk has come from the leader of the present term."""
+        """Handle a snapshot chunk from the leader of the current term."""
         with self._lock:
             incoming = self._incoming
             is_installing = incoming is not None and incoming.is_whole
@@ -342,7 +345,7 @@ class StateKeeper:
         self._host.answer_chunk(chunk, received_bytes, SnapshotOutcome.MORE)
 
     def _drop_silent(self) -> None:
-        """Drop a part of a state whose leader is gone. The next one may have no reason to send any."""
+        """Drop a partial snapshot whose leader went silent. The next leader may not send one."""
         with self._lock:
             incoming = self._incoming
             if not incoming or incoming.is_whole or time.monotonic() < incoming.heard_s + SILENCE_S:
@@ -361,7 +364,7 @@ class StateKeeper:
     # ---- Thread state-flusher ------------------------------------------------------------------
 
     def run(self) -> None:
-        """Do what is due, until ``stop``. Then save once more."""
+        """The thread state-flusher: save, open and install snapshots until ``stop``; then save."""
         while not self._stopping:
             self._check_files()
             with self._lock:
@@ -398,7 +401,7 @@ class StateKeeper:
         return ready[: TRANSFERS_MAX - len(self._outgoing)]
 
     def stop(self) -> None:
-        """Let ``run`` end."""
+        """Make ``run`` and ``run_transfer_tasks`` return."""
         with self._lock:
             self._stopping = True
             self._due.notify()
@@ -406,14 +409,14 @@ class StateKeeper:
 
     def _is_save_due(self) -> bool:
         log_bytes = self._save_share * self._log_bytes_max / 2
-        # Parts would only move from the log into the state, and be gone soon after.
+        # Chunks would only move from the log into the state, and be gone soon after.
         log_bytes += sum(self._machine.parts.progress().values())
         if self._disk.size_bytes - self._saved_log_bytes > log_bytes:
             return True
         return time.monotonic() - self._saved_s > self._save_share * SAVE_INTERVAL_S
 
     def save(self) -> None:
-        """Save the state, and let go of the log behind it. Any thread. See ``trouble``."""
+        """Save the state and compact the log. Any thread. A failure sets ``alarm``."""
         with self._saving:
             if not self._host.is_suspect:
                 self._save()

@@ -1,11 +1,10 @@
-"""The thread ``raft-timer``: what happens as time passes.
+"""The thread ``raft-timer``: ticks the core and runs timeouts.
 
-The core counts time in ticks of 10 ms, and decides by them when to send heartbeats and when to
-stand for election. This thread hands it the ticks, several at a time while nothing goes on, and sees
-to everything else that becomes due by itself.
+The core counts time in ticks of 10 ms, which drive heartbeats and elections. This thread delivers
+the ticks, several at a time when idle, and runs everything else that is triggered by time.
 
-Rule: it waits for nothing but the clock. If the loop is stuck, no answers of the others are heard,
-and a leader steps down here.
+Rule: it blocks on nothing but the clock. If the event loop is stuck, no replies are read, and a
+leader steps down here.
 """
 
 from __future__ import annotations
@@ -23,24 +22,24 @@ from raft.driver.leader_eligibility import Fitness
 
 log = logging.getLogger(__name__)
 
-# While nothing goes on, the core gets its ticks as often as this in a heartbeat interval.
+# When idle, the core is ticked this many times per heartbeat interval.
 CALM_TICKS_PER_HEARTBEAT: Final = 20
 
 
 class Ticker:
-    """Hands out the ticks."""
+    """Delivers ticks to the core and to the driver's components."""
 
     def __init__(self, driver: Driver, fitness: Fitness) -> None:
         self._driver = driver
         self._core = driver.core
         self._fitness = fitness
-        # The thread sleeps for this long while nothing goes on.
+        # How long the thread sleeps when idle.
         self._calm_s = max(TICK_S, driver.config.heartbeat_interval_s / CALM_TICKS_PER_HEARTBEAT)
-        self._next_clock_s = 0.0  # when the others are told the time again
+        self._next_clock_s = 0.0  # when the next clock reports are due
         self._clock_is_wrong = False  # as was logged
 
     def run(self) -> None:
-        """Until the node stops."""
+        """Tick until the node stops."""
         driver = self._driver
         ticks_max = self._core.config.heartbeat_ticks
         last_s = time.monotonic()
@@ -52,9 +51,8 @@ class Ticker:
                     last_s = time.monotonic()  # the time before counts for nothing that begins now
             driver.loop.relieve()
             now_s = time.monotonic()
-            # If the process stood still (SIGSTOP, a machine that slept), that counts as one
-            # heartbeat interval at most: messages of the others may wait in the sockets, and are to
-            # be read first.
+            # A pause of the process (SIGSTOP, suspend) counts as one heartbeat interval at most:
+            # peers' messages may be waiting in the sockets, and must be read first.
             ticks = min(int((now_s - last_s) / TICK_S), ticks_max)
             last_s = now_s if ticks == ticks_max else last_s + ticks * TICK_S
             if ticks:
@@ -62,7 +60,7 @@ class Ticker:
                     self._tick_locked(ticks, now_s)
 
     def _is_calm_locked(self) -> bool:
-        """Whether there is a leader, and nobody waits for anything."""
+        """Whether there is a leader, no transfer, and no pending request."""
         driver, core = self._driver, self._core
         is_led = core.leader_id is not None and core.leadership.heir is None
         return is_led and driver.callers.is_empty
@@ -90,7 +88,7 @@ class Ticker:
         driver.calls.extend(partial(log.warning, "%s", text) for text in core.take_notices())
 
     def _tell_time_locked(self, now_s: float) -> None:
-        """Tell the others the time, as often as heartbeats, and when the wall clock was set."""
+        """Send clock reports at the heartbeat interval, and when the wall clock was stepped."""
         driver, clock = self._driver, self._driver.cluster_clock
         if now_s < self._next_clock_s and not clock.has_jumped():
             return

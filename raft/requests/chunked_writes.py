@@ -1,17 +1,18 @@
-"""Writes with long commands, on their way into the log part by part (``raft/core/chunks.py``).
+"""Proposes writes with long commands chunk by chunk (``raft/core/chunks.py``).
 
-A node has one part under way at a time, and proposes the next when it has applied that one. So the
-writes of others wait for one part on each link, however long the command is. When all parts are
-applied, the write itself is proposed, with ends in the place of its long commands.
+A node has one chunk in flight at a time, and proposes the next once it has applied that one. So
+other writes wait for one chunk on each link, however long the command is. When all chunks are
+applied, the write itself is proposed, with end markers in place of its long commands.
 
-Rule 1: until then the write is certainly not done, whatever became of a part. So all errors up to
-there are definite.
-Rule 2: a write is for one leader. While the next is elected, its caller may give up and write something
-newer elsewhere. So it goes back to its caller, like any that had to wait (``raft/requests/pending_writes.py``).
-Rule 3: the parts of a write that has failed are dropped with the node's next long write. The node may
-also die, so the leader drops those of a write that stands still.
+Rule 1: until then the write is definitely not executed, whatever became of a chunk. So all errors
+up to there are definite.
+Rule 2: a write is for one leader. During an election its caller may give up and write something
+newer elsewhere. So it is returned to its caller, like any write that had to wait
+(``raft/requests/pending_writes.py``).
+Rule 3: the chunks of a failed write are dropped with the node's next long write. The node may also
+die, so the leader drops those of a stalled write.
 
-No lock of its own: the node's. ``raft/requests/tracker.py`` uses this.
+Guarded by the node's lock. Used by ``raft/requests/tracker.py``.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from raft.requests.pending import Pending, ended
 
 @dataclass(slots=True)
 class _LongWrite:
-    """A write whose parts are not all in the log yet."""
+    """A write whose chunks are not all in the log yet."""
 
     write_id: int
     pending: Pending
@@ -49,7 +50,7 @@ class _LongWrite:
 
 
 class LongWrites:
-    """The long writes of this node's callers, the oldest first."""
+    """The queue of this node's chunked writes, oldest first."""
 
     def __init__(
         self,
@@ -58,20 +59,20 @@ class LongWrites:
         write: Callable[[Pending], None],
         deadline_s: Callable[[int], float],
     ) -> None:
-        """``write`` proposes what is short, or raises RaftError. See ``Callers`` for both functions."""
+        """``write`` proposes short commands, or raises RaftError. Both are ``RequestTracker``'s."""
         self._config = config
         self._rng = rng
         self._write = write
         self._deadline_s = deadline_s
         self.waiting: deque[_LongWrite] = deque()
-        self._sent: Pending | None = None  # the part that is under way
-        self._has_ended = False  # that one; set without the lock
-        # Of failed writes whose parts are still kept. Ids are added without the lock.
+        self._sent: Pending | None = None  # the chunk in flight
+        self._has_ended = False  # set without the lock
+        # Failed writes whose chunks are still buffered. Ids are added without the lock.
         self._failed_ids: deque[int] = deque()
         self._idle_ticks: dict[tuple[int, int], int] = {}  # by a write's id and its progress
 
     def add(self, pending: Pending) -> None:
-        """Begin this write. Raises RaftError: then nothing was proposed."""
+        """Start a chunked write. Raises RaftError: then nothing was proposed."""
         config, size_bytes = self._config, pending.size_bytes
         if sum(write.size_bytes for write in self.waiting) >= config.uncommitted_bytes_max:
             raise BusyError("too many long writes wait; try again")
@@ -79,7 +80,7 @@ class LongWrites:
         its_parts, rest = chunks.cut(
             write_id, pending.commands, config.long_bytes, config.part_bytes
         )
-        pending.blind = False  # its parts may be dropped
+        pending.blind = False  # its chunks may be dropped
         if pending.keeps_place:
             pending.commands, pending.on_done = [*its_parts, *rest], partial(_tell, pending.on_done)
             self._write(pending)
@@ -90,7 +91,7 @@ class LongWrites:
         self.waiting.append(write)
 
     def move(self) -> Sequence[Pending]:
-        """Propose what is due. Returns the writes that have failed."""
+        """Propose the next chunk or finished write. Returns the writes that have failed."""
         failed: list[Pending] = []
         while self.waiting and (self._sent is None or self._has_ended):
             write, sent, self._sent = self.waiting[0], self._sent, None
@@ -98,8 +99,8 @@ class LongWrites:
                 if sent is not None:
                     _note(write, sent)
                 self._propose(write)
-            except OutcomeUnknownError:  # of a part, which changes nothing
-                error = BusyError("no majority takes so long a write now; try again")
+            except OutcomeUnknownError:  # of a chunk, which changes nothing
+                error = BusyError("no majority has accepted this long write; try again")
                 failed += ended(self.take_all(), error)
             except (NoLeaderError, NotLeaderError) as error:
                 failed += ended(self.take_all(), error)  # the others have waited as long
@@ -136,14 +137,14 @@ class LongWrites:
         _tell(on_done, pending)
 
     def take_all(self) -> list[Pending]:
-        """Go on with none of them. They are certainly not done."""
+        """Remove and return all queued writes. They are definitely not executed."""
         taken = [write.pending for write in self.waiting]
         self.waiting.clear()
         self._sent = None
         return taken
 
     def stalled(self, progress: Mapping[int, int], ticks: int) -> Sequence[Part]:
-        """Time has passed, and these writes of any node have come so far: the drops that are due."""
+        """Count ``ticks`` against each write's ``progress``; return drop markers for stalled ones."""
         idle = {each: self._idle_ticks.get(each, 0) + ticks for each in progress.items()}
         ticks_max = self._config.stalled_ticks_max
         self._idle_ticks = {each: count for each, count in idle.items() if count < ticks_max}
@@ -151,19 +152,19 @@ class LongWrites:
 
 
 def _note(write: _LongWrite, sent: Pending) -> None:
-    """The part that was under way has ended. Raises RaftError if the write can't go on."""
+    """Advance ``write`` past its finished chunk. Raises RaftError if it can't continue."""
     if isinstance(sent.error, AskAgainError) and write.has_begun:
-        return  # the leader was busy: the same part again
+        return  # the leader was busy: resend the same chunk
     if sent.error is not None:
         raise sent.error
     if sent.results[-1] is not chunks.Outcome.KEPT:
-        why = "it stood still for too long" if write.has_begun else "too many are under way"
+        why = "it stalled for too long" if write.has_begun else "too many are in flight"
         raise BusyError(f"a long write was not taken: {why}; try again")
     write.part, write.has_begun = next(write.later, None), True
 
 
 def _tell(on_done: Callable[[Pending], None], pending: Pending) -> None:
-    """Give the caller a result for each of its commands, and none for parts."""
+    """Call ``on_done`` with a result for each command, and none for chunks."""
     lacks_parts = any(result is chunks.Outcome.MISSING for result in pending.results)
     pending.results = [each for each in pending.results if not isinstance(each, chunks.Outcome)]
     if lacks_parts and pending.error is None:

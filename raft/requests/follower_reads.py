@@ -1,29 +1,28 @@
-"""Linearizable reads on a follower.
+"""Linearizable reads on a follower, by ReadIndex requests to the leader.
 
-A follower does not know what was answered elsewhere. So it asks the leader for a *read index*
-(thesis 6.4, the end), waits until its own state machine has applied that, and reads. The leader only
-answers a short question, and one question serves all reads that came before it was sent. So the more
-nodes there are, the more can be read.
+A follower does not know which writes were acknowledged elsewhere. So it requests a *read index*
+from the leader (thesis 6.4, the end), waits until it has applied that index, and reads. One short
+request serves all reads that arrived before it was sent, so read throughput grows with the nodes.
 
-Rule 1: an answer counts only for reads that came before its question was sent. A read that comes
-while a question is under way waits for the next one.
-Rule 2: the leader takes its commit index after the question has arrived, and makes sure that no
-other leader was elected before the question was sent: by a round, or by its lease, as for its own
-reads (``raft/requests/read_index.py``). It needs neither if it and the follower that asks are a majority, as they
-are among three voters. The question says that the follower was in the leader's term when it sent it,
-and the leader still is. A leader of a later term would have needed the vote of one of them.
-Rule 3: the read has to take place in the term of the question. In a later term, the state may hold
-writes that the old leader does not know, and with a lease that one may still answer reads.
-Rule 4: messages may be lost, so a question without an answer is sent again. Its number is never used
-for another one, not even after a restart.
+Rule 1: a reply counts only for reads that arrived before its request was sent. A read that arrives
+while a request is in flight waits for the next one.
+Rule 2: the leader takes its commit index after the request has arrived, and makes sure that no
+other leader was elected before the request was sent: by a round, or by its lease, as for its own
+reads (``raft/requests/read_index.py``). It needs neither if it and the requesting follower are a
+majority, as among three voters. The request shows that the follower was in the leader's term when
+it sent it, and the leader still is. A leader of a later term would have needed the vote of one of
+them.
+Rule 3: the read must happen in the term of the request. In a later term, the state may hold writes
+that the old leader does not know, and with a lease that one may still serve reads.
+Rule 4: messages may be lost, so an unanswered request is resent. Its number is never reused, not
+even after a restart.
 
-**Time.** The answer also says what time it is for the leader, and that decides what has expired. But
-the leader may die, and the next one's clock may be behind. So "it has expired" is only said of what
-has expired by a stamp in the log, which holds for every later leader. A reader that finds something
-between the two asks once more, with ``needs_stamp``: the leader then puts the time into the log
-first.
+**Time.** The reply also carries the leader's time, which decides what has expired. But the leader
+may die, and the next one's clock may be behind. So something is reported as expired only if it has
+expired by a timestamp in the log, which binds every later leader. A reader that finds an expiry
+between the two retries with ``needs_timestamp``: the leader then logs a timestamp first.
 
-No I/O: ``raft/driver/driver.py`` sends the questions.
+No I/O: ``raft/driver/driver.py`` sends the requests.
 """
 
 from __future__ import annotations
@@ -33,33 +32,33 @@ from typing import Final
 from raft.core.consensus import RaftCore
 from raft.core.messages import ReadIndexReply, ReadIndexRequest
 
-# After this time without an answer, a question is sent again.
+# An unanswered request is resent after this long.
 ASK_AGAIN_TICKS: Final = 10
 
 
 class Questions:
-    """What this follower asks its leader for the reads that wait."""
+    """Batches a follower's pending reads into ReadIndex requests to the leader."""
 
     def __init__(self, core: RaftCore, last_number: int) -> None:
         """``last_number`` is random, so that no answer to an earlier run of this server fits."""
         self._core = core
         self._number = last_number
-        self._question: ReadIndexRequest | None = None  # the one that is under way
+        self._question: ReadIndexRequest | None = None  # in flight
         self._silent_ticks = 0  # since it was sent
-        self._is_wanted = self._needs_stamp = False  # the next question
+        self._is_wanted = self._needs_stamp = False  # for the next request
 
     def want(self, *, needs_stamp: bool = False) -> int:
-        """A read has arrived. Returns the number of the question that it has to wait for: the next."""
+        """Register a read. Returns the number of the next request, whose reply it must wait for."""
         self._is_wanted = True
         self._needs_stamp = self._needs_stamp or needs_stamp
         return self._number + 1
 
     def tick(self, ticks: int) -> None:
-        """Time has passed."""
+        """Advance the resend timer."""
         self._silent_ticks += ticks
 
     def next_question(self) -> ReadIndexRequest | None:
-        """The message for the leader that is due now, if any. The caller sends it at once."""
+        """The request to send or resend now, if any. The caller sends it at once."""
         core = self._core
         if self._question is None:
             # The term has to be on disk: the leader counts on it that this server has reached it.
@@ -79,7 +78,7 @@ class Questions:
         return self._question
 
     def is_answered(self, reply: ReadIndexReply) -> bool:
-        """Whether this answers the question that is under way. Then the next one may be asked."""
+        """If ``reply`` answers the request in flight, clear that and return True."""
         question = self._question
         if question is None or (reply.term, reply.number) != (question.term, question.number):
             return False
@@ -89,6 +88,6 @@ class Questions:
         return True
 
     def clear(self) -> None:
-        """The term or the leader has changed. The driver begins all reads anew."""
+        """Reset after a change of term or leader. The driver restarts all reads."""
         self._question = None
         self._is_wanted = self._needs_stamp = False

@@ -1,19 +1,19 @@
-"""Proposals that reach the leader through another node.
+"""Forwards proposals from followers to the leader, each at most once and in order.
 
-A follower hands its callers' commands to the leader, which appends them behind a *mark*: an entry that
-says whose they are. The follower applies all entries, so it finds its own there, and their results
-(``raft/requests/pending_writes.py``).
+A follower forwards its callers' commands to the leader, which appends them after a *mark*: an entry
+that identifies their origin. The follower applies all entries, so it finds its own there, with
+their results (``raft/requests/pending_writes.py``).
 
-Messages may be lost, late or repeated, and nothing may be done twice. So parcels are numbered from 1 in
-each term, and the leader takes each number once, in order. If something may have been lost, the follower
-begins a new *stream*: it asks how far the leader has come. From then on the leader takes nothing of an
-older stream. So whatever it has not taken by then it never will, and the follower is free to number
-that anew, to hand it to the next leader, or to refuse it.
+Messages may be lost, delayed or duplicated, and nothing may be executed twice. So batches are
+numbered from 1 in each term, and the leader accepts each number once, in order. If something may
+have been lost, the follower starts a new *stream*: it asks for the last number accepted. From then
+on the leader accepts nothing from an older stream. So what it has not accepted by then it never
+will, and the follower may renumber that, forward it to the next leader, or fail it.
 
-Rule 1: a proposal names the term of the leader that it is for, and only that leader takes it.
-Rule 2: numbers belong to a process. One that starts again has forgotten what it has handed over, and
-does not know its own marks of before.
-Rule 3: whoever refuses a parcel takes none behind it: the writes of a caller stay in order.
+Rule 1: a proposal names the term of its leader, and only that leader accepts it.
+Rule 2: numbers belong to a process. After a restart it has forgotten what it forwarded, and does
+not recognize its earlier marks.
+Rule 3: after rejecting a batch the leader accepts no later one, so a caller's writes stay in order.
 
 No I/O: ``raft/driver/driver.py`` sends what these classes return.
 """
@@ -32,23 +32,23 @@ from raft.core.ready import Role
 from raft.requests.pending import Pending
 from raft.requests.pending_writes import Parcel, Writes
 
-# After this time without a sign of a parcel, the leader is asked how far it has come.
+# After this long without news of a batch, the follower starts a new stream.
 ASK_AGAIN_TICKS: Final = 50
-# Parcels that are under way at a time. More are no faster: writes gather, and leave together.
+# Batches in flight at a time. More are no faster: writes accumulate, and are sent together.
 PARCELS_MAX: Final = 8
 
 
 class Stream(Enum):
-    """What this node may send to the leader."""
+    """The state of the forwarding stream, which determines what may be sent to the leader."""
 
-    OPEN = auto()  # parcels
-    REFUSED = auto()  # nothing until the next tick: it could not take the last parcel
-    DUE = auto()  # a question how far the leader has come, which begins a new stream
+    OPEN = auto()  # batches
+    REFUSED = auto()  # nothing until the next tick: the last batch was rejected
+    DUE = auto()  # a request for the last accepted number, which starts a new stream
     ASKED = auto()  # nothing until it has answered
 
 
 class Forwarding:
-    """Hands the writes of this node's callers to a leader elsewhere."""
+    """The follower's side: forwards this node's writes to the leader."""
 
     def __init__(self, core: RaftCore, writes: Writes, boot: int) -> None:
         """``boot`` is a random number of this process."""
@@ -56,26 +56,26 @@ class Forwarding:
         self._writes = writes
         self._boot = boot
         self._term = 0  # of the leader that the numbers are for
-        self._number = 0  # of the last parcel
+        self._number = 0  # of the last batch
         self._stream = 0
         self._state = Stream.OPEN
-        self._has_no_space = False  # why the leader could not take the last one
-        self._silent_ticks = 0  # without news of a parcel, or of the question
+        self._has_no_space = False  # why the leader rejected the last one
+        self._silent_ticks = 0  # without news of a batch, or of the resync
 
     @property
     def is_open(self) -> bool:
-        """Whether the leader takes parcels, as far as this node knows."""
+        """Whether the leader accepts batches, as far as this node knows."""
         return self._state is Stream.OPEN or self._term != self._core.term
 
     def tick(self, ticks: int) -> None:
-        """Time has passed."""
+        """Advance the timer, and resync after a rejection or a timeout."""
         self._silent_ticks += ticks
         waits = self._state is not Stream.OPEN or self._writes.handed_count
         if self._state is Stream.REFUSED or (waits and self._silent_ticks >= ASK_AGAIN_TICKS):
             self.ask()
 
     def ask(self) -> None:
-        """Something may have been lost, or was refused: begin a new stream."""
+        """Start a new stream, because a batch may have been lost or was rejected."""
         self._close(Stream.DUE)
         self._silent_ticks = 0
 
@@ -85,7 +85,7 @@ class Forwarding:
         self._state = state
 
     def next_messages(self) -> Sequence[Proposal]:
-        """What is due for the leader by now. The caller sends it at once."""
+        """The proposals to send to the leader now. The caller sends them at once."""
         core, writes = self._core, self._writes
         if core.serving_id is None or core.role is Role.LEADER:
             return ()
@@ -115,7 +115,7 @@ class Forwarding:
         return Proposal(*ids, self._boot, self._stream, number, commands, basis)
 
     def on_reply(self, reply: ProposalReply) -> Sequence[Pending]:
-        """The leader says how far it has come; returns the writes that this ends."""
+        """Handle the leader's reply. Returns the writes that fail because of it."""
         if (reply.term, reply.boot, reply.stream) != (self._term, self._boot, self._stream):
             return ()
         if self._state is Stream.OPEN:
@@ -134,18 +134,18 @@ class Forwarding:
 
 
 class Intake:
-    """Takes what followers hand to this leader."""
+    """The leader's side: accepts forwarded proposals once each, in order."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._term = 0
-        # By the boot of the follower's process: its stream, and the last number that was taken.
+        # By the follower's boot id: its stream, and the last number accepted.
         self._taken: dict[int, tuple[int, int]] = {}
 
     def take(
         self, proposal: Proposal, propose: Callable[[bytes, Sequence[bytes]], object]
     ) -> ProposalReply | None:
-        """Have it proposed if it is the next one; returns the answer that is due, if any.
+        """Propose ``proposal`` if it is next in its stream. Returns the reply to send, if any.
 
         ``propose(mark, commands)`` raises RaftError if that can't be done now.
         """
@@ -175,5 +175,5 @@ class Intake:
 
 
 def mark_of(boot: int, number: int) -> bytes:
-    """The data of the entry that stands before the commands of a parcel."""
+    """The data of the MARK entry that precedes a forwarded batch."""
     return boot.to_bytes(8, "big") + number.to_bytes(8, "big")

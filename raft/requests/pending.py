@@ -1,6 +1,7 @@
-"""A caller that waits: for its writes (``raft/requests/pending_writes.py``), or to read (``raft/requests/read_index.py``).
+"""``PendingRequest``: a write or read that waits for its outcome.
 
-Each wait ends exactly once: with its results, or with an error that says whether it may have been done.
+Each completes exactly once: with its results, or with an error that says whether it may have been
+executed. See ``raft/requests/pending_writes.py`` and ``raft/requests/read_index.py``.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from raft.core.errors import RaftError
 
 
 class Pending:
-    """One batch of writes, or one read, that is under way.
+    """One batch of writes, or one read, in flight.
 
-    When it has ended, ``on_done`` is called once, with no lock held. Then either ``error`` is set,
-    or the read may go on, or ``results`` has what the state machine returned for each write. There
-    are no results if a blind write ended before it was applied (see ``RaftNode.propose_later``).
+    On completion ``on_done`` is called once, with no lock held. Then either ``error`` is set, or
+    the read may proceed, or ``results`` has the state machine's result for each write. There are no
+    results if an ``ack_before_apply`` write completed before it was applied (see
+    ``RaftNode.propose_later``).
     """
 
     __slots__ = (
@@ -40,16 +42,17 @@ class Pending:
         self.term = term
         self.deadline_s = deadline_s
         self.on_done = on_done
-        self.commands = commands  # one for each entry: parts take the place of long ones
+        self.commands = commands  # one for each entry: chunks replace long ones
         # Whether another node may lead, or take over meanwhile. Else this is for one leadership.
         self.may_follow = may_follow
-        # A write lacks the time, or a read wants the log to say first what time it is.
+        # A write has no timestamp yet, or a read needs the leader to log one first.
         self.needs_stamp = needs_stamp
-        self.basis = basis  # of a write: see ``RaftNode.outdate``
-        # Where a write stands in the log: the first of its entries that is not applied, and the last.
-        # A read has next 0, and last is the least index that it must see.
+        self.basis = basis  # of a write: see ``RaftNode.reject_older_than``
+        # A write's first unapplied and last log index. A read has next_index 0, and last_index is
+        # the lowest index that it must see.
         self.next = self.last = 0
-        # A read waits for the round, or on a follower the question, with this number. 0: for neither.
+        # The heartbeat round, or on a follower the ReadIndex request, that a read waits for. 0:
+        # none.
         self.ticket = 0
         # For a read on a follower: what time it is, as the leader said. None: this node leads, and
         # its own clock is right.
@@ -61,25 +64,25 @@ class Pending:
 
     @property
     def size_bytes(self) -> int:
-        """What it writes."""
+        """The total size of the commands."""
         return sum(map(len, self.commands))
 
     def finish(self) -> None:
-        """Tell the one who waits."""
+        """Complete the request: continues in ``on_done``."""
         self.on_done(self)
 
 
 def ended(waiting: list[Pending], error: RaftError) -> list[Pending]:
-    """These, which end with this error."""
+    """Set ``error`` on each request, and return them."""
     for pending in waiting:
         pending.error = error
     return waiting
 
 
 def wait_for(begin: Callable[[Callable[[Pending], None]], None]) -> Pending:
-    """Begin something, sleep until it has ended, and return it. Raises its error.
+    """Start an asynchronous request, block until it completes, and return it. Raises its error.
 
-    ``begin`` gets the function that is to be called at the end.
+    ``begin`` receives the completion callback.
     """
     done: SimpleQueue[Pending] = SimpleQueue()
     begin(done.put)

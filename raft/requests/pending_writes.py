@@ -1,22 +1,23 @@
-"""The writes of this node's callers, until it is known what became of them.
+"""Tracks this node's writes until their outcome is known.
 
-A write *waits* until a leader is known that takes it, is *handed* to a leader on another node, and is
-*placed* once this node knows at which index of the log it stands. It ends with its results when it is
-applied here, so the caller gets the answer of this node's own state.
+A write is *queued* until a leader can accept it, *forwarded* if that leader is another node, and
+*appended* once this node knows its log index. It completes when it is applied here, so the caller
+gets the result from this node's own state.
 
-A change of the leader leaves handed and placed writes in doubt: the next leader may have them or not.
-What decides is the first entry of the next term.
+A leader change leaves forwarded and appended writes in doubt: the next leader may have them or not.
+The first entry of the next term decides.
 
-Rule 1: terms never fall along the log. So when the first entry of a later term is applied, whatever
-was given to an earlier leader, and has not come by then, will never come. It is certainly not done,
-and the next leader may have it.
-Rule 2: nothing less decides. The heartbeat of a new leader does not: its log may still hold the write.
-Nor does an entry that is cut from this node's log: another node may have it, and lead next.
-Rule 3: a state that takes the place of entries hides what became of the writes among them. Their
-outcome is unknown.
-Rule 4: what had to wait for a leader goes back to its caller first (``recall``), who may be gone by now.
+Rule 1: terms never decrease along the log. So when the first entry of a later term is applied,
+whatever was given to an earlier leader and has not appeared never will. It is definitely not
+executed, and may go to the next leader.
+Rule 2: nothing less decides. A new leader's heartbeat does not: its log may still hold the write.
+Nor does truncation of this node's log: another node may have the entry, and lead next.
+Rule 3: a snapshot hides what became of the writes among the entries that it replaces. Their outcome
+is unknown.
+Rule 4: a write that had to wait for a leader first returns to its caller (``return_held``), who may
+be gone by now.
 
-No lock of its own: the node's. ``raft/requests/forwarding.py`` hands writes over.
+Guarded by the node's lock. ``raft/requests/forwarding.py`` does the forwarding.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ from raft.core.entries import Entry, EntryKind
 from raft.core.errors import AskAgainError, OutcomeUnknownError, OutdatedError, RaftError
 from raft.requests.pending import Pending, ended
 
-# What leaves in one message, unless a single write has more.
+# The size limit of a forwarded batch, unless a single write is larger.
 PARCEL_BYTES_MAX: Final = 1024 * 1024
 
 
 class Parcel(NamedTuple):
-    """Writes that were handed to the leader of a term in one message."""
+    """Writes that were forwarded to the leader of a term in one message."""
 
     term: int
     number: int
@@ -43,58 +44,57 @@ class Parcel(NamedTuple):
 
 
 class Writes:
-    """All writes under way, the oldest first.
+    """All of this node's writes in flight, oldest first.
 
-    Most methods return those that have ended by what the caller tells; the caller then calls
-    ``finish`` on each, after it has let go of the lock.
+    Most methods return the writes that the event has completed. The caller then calls ``finish`` on
+    each, after releasing the lock.
     """
 
     def __init__(self) -> None:
         self._waiting: deque[Pending] = deque()
         self.waiting_bytes = 0
         self._handed: deque[Parcel] = deque()
-        # By term, and then by log index. The entries of a term are gone if those of a later one stand in
-        # their place, so the next index may be lower.
+        # Ordered by term, then by log index. A later term may overwrite entries, so its index may
+        # be lower.
         self._placed: deque[Pending] = deque()
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody waits."""
         return not (self._placed or self._handed or self._waiting)
 
     @property
     def has_waiting(self) -> bool:
-        """Whether there is something for a leader."""
+        """Whether writes are waiting for a leader."""
         return bool(self._waiting)
 
     @property
     def handed_count(self) -> int:
-        """How many parcels are on their way."""
+        """The number of forwarded batches in flight."""
         return len(self._handed)
 
     # ---- On their way into the log -------------------------------------------------------------
 
     def add(self, pending: Pending) -> None:
-        """This one waits for a leader."""
+        """Queue a write until a leader can accept it."""
         self._waiting.append(pending)
         self.waiting_bytes += pending.size_bytes
 
     def put_back(self, *writes: Pending) -> None:
-        """These wait before all others."""
+        """Put ``writes`` back at the front of the queue."""
         for pending in writes:
             pending.was_held = True
         self._waiting.extendleft(reversed(writes))
         self.waiting_bytes += sum(pending.size_bytes for pending in writes)
 
     def take_first(self) -> Pending:
-        """The one that waits longest."""
+        """Dequeue the oldest write."""
         pending = self._waiting.popleft()
         self.waiting_bytes -= pending.size_bytes
-        pending.needs_stamp = True  # the time that it says is old by now
+        pending.needs_stamp = True  # its timestamp is stale by now
         return pending
 
     def take_parcel(self) -> Sequence[Pending]:
-        """The first of those that wait, as many as go into a parcel."""
+        """Dequeue as many writes as fit into one forwarded batch."""
         taken = [self.take_first()]
         size_bytes = taken[0].size_bytes
         while self._waiting and size_bytes + self._waiting[0].size_bytes <= PARCEL_BYTES_MAX:
@@ -103,33 +103,33 @@ class Writes:
         return taken
 
     def place(self, pending: Pending, index: int, term: int) -> None:
-        """Its commands that are not applied yet stand in the log of this term, from ``index`` on."""
+        """Record that the write's unapplied commands are in the log from ``index`` on, in ``term``."""
         pending.next, pending.last = index, index + len(pending.commands) - 1
         pending.term = term
-        # Mostly it is the last. But this node may have led, and placed writes of its own, before it
-        # found out what an earlier leader had done with the others.
+        # Usually it goes last. But this node may have led, and appended its own writes, before it
+        # learned what an earlier leader had done with the others.
         position = len(self._placed)
         while position and self._placed[position - 1].term > term:
             position -= 1
         self._placed.insert(position, pending)
 
     def hand(self, parcel: Parcel) -> None:
-        """This is on its way to a leader."""
+        """Record that ``batch`` is in flight to a leader."""
         for pending in parcel.writes:
             pending.blind = False  # this node's disk says nothing about it any more
         self._handed.append(parcel)
 
     def take_back(self, term: int, taken: int) -> None:
-        """The leader of this term has taken the parcels up to this number, and will take no others."""
+        """Requeue the batches after ``accepted``, which this term's leader will never accept."""
         while self._handed and self._handed[-1].term == term and self._handed[-1].number > taken:
             self.put_back(*self._handed.pop().writes)
 
-    # ---- What becomes of them ------------------------------------------------------------------
+    # ---- Outcomes ----------- ------------------------------------------------------------------
 
     def applied(
         self, entries: Sequence[Entry], results: Sequence[object], boot: bytes
     ) -> list[Pending]:
-        """These entries have been applied, with these results. ``boot`` begins this node's marks."""
+        """Match applied entries to writes; return the completed ones. ``boot`` prefixes our marks."""
         done: list[Pending] = []
         placed = self._placed
         for entry, result in zip(entries, results, strict=True):
@@ -147,7 +147,7 @@ class Writes:
         return done
 
     def _lose(self, term: int) -> None:
-        """A leader of this term has begun: what earlier ones got, and has not come, never will."""
+        """Requeue the writes given to leaders before ``term``: they can no longer be applied."""
         lost: list[Pending] = []
         while self._placed and self._placed[0].term < term:
             lost.append(self._placed.popleft())
@@ -159,7 +159,7 @@ class Writes:
         self.put_back(*lost)
 
     def _find(self, mark: Entry, number: int) -> None:
-        """The entries after this mark are those of a parcel."""
+        """Record the log indexes of the forwarded batch that follows ``mark``."""
         if not self._handed or self._handed[0][:2] != (mark.term, number):
             return  # its callers have been told that the outcome is unknown
         index = mark.index + 1
@@ -168,7 +168,7 @@ class Writes:
             index = pending.last + 1
 
     def covered(self, index: int, term: int) -> list[Pending]:
-        """A state has taken the place of the entries up to this one: see rule 3."""
+        """Fail the writes that a snapshot up to ``index`` may cover (rule 3)."""
         done = [pending for pending in self._placed if pending.next <= index]
         self._placed = deque(pending for pending in self._placed if pending.next > index)
         while self._handed and self._handed[0].term <= term:
@@ -179,7 +179,7 @@ class Writes:
         return done
 
     def durable(self, stable_index: int) -> list[Pending]:
-        """The log is on this node's disk up to here: blind writes wait for nothing else."""
+        """Complete the ``ack_before_apply`` writes that are now on this node's disk."""
         done = [p for p in self._placed if p.blind and p.last <= stable_index]
         for pending in done:
             pending.results.clear()  # some entries may be applied, and nobody waits for the others
@@ -188,7 +188,7 @@ class Writes:
         return done
 
     def late(self, now_s: float, error: RaftError, unsent_error: RaftError) -> list[Pending]:
-        """Those whose deadline has passed. The last error is for those that no leader has."""
+        """Fail the writes past their deadline; with ``unsent_error`` if no leader has them."""
         late: list[Pending] = []
         while self._placed and self._placed[0].deadline_s <= now_s:
             late.append(self._placed.popleft())
@@ -197,17 +197,17 @@ class Writes:
         return ended(late, error) + self.refuse(unsent_error, now_s)
 
     def refuse(self, error: RaftError, now_s: float) -> list[Pending]:
-        """End those that wait, and have a deadline before this, with an error that says: not done."""
+        """Fail the queued writes whose deadline is at or before ``now_s``, with a definite error."""
         refused: list[Pending] = []
         while self._waiting and self._waiting[0].deadline_s <= now_s:
             refused.append(self.take_first())
         return _refused(refused, error)
 
     def recall(self) -> list[Pending]:
-        """End those that have waited for a leader: their callers ask again, if they are still there.
+        """Fail the writes that waited for a leader with AskAgainError, so that live callers retry.
 
-        A client that has lost its patience may have sent the same request to another node. So this one
-        must not be done now. (If its first part is done, the rest has to be, too.)
+        A client that timed out may have sent the same request to another node, so this one must not
+        be executed now. (If its first commands were executed, the rest must be, too.)
         """
         recalled = [p for p in self._waiting if p.was_held and not p.results]
         if not recalled:
@@ -221,7 +221,7 @@ class Writes:
             self.waiting_bytes -= pending.size_bytes
 
     def outdated(self, basis: int) -> list[Pending]:
-        """End those that wait and whose callers knew less than this."""
+        """Fail the queued writes whose ``acl_index`` is below this one."""
         outdated = [pending for pending in self._waiting if pending.basis < basis]
         if not outdated:
             return []
@@ -229,7 +229,7 @@ class Writes:
         return _refused(outdated, OutdatedError("the state has changed; try again"))
 
     def step_down(self, committed_index: int, error: RaftError) -> list[Pending]:
-        """This node leads no more: end the writes that were for its leadership alone.
+        """Fail the uncommitted writes that were only for this node's leadership.
 
         Committed entries only have to be applied, whoever leads.
         """
@@ -243,7 +243,7 @@ class Writes:
         return ended(failed, error)
 
     def fail(self, error: RaftError, unsent_error: RaftError) -> list[Pending]:
-        """End all: nobody here will learn what becomes of them."""
+        """Fail every write: this node will not learn their outcome."""
         failed = [*self._placed, *chain.from_iterable(p.writes for p in self._handed)]
         self._placed.clear()
         self._handed.clear()
@@ -251,7 +251,7 @@ class Writes:
 
 
 def _refused(writes: list[Pending], error: RaftError) -> list[Pending]:
-    """A definite error says that nothing was done. The first commands of some may have been."""
+    """Set ``error`` on each write; OutcomeUnknownError if some of its commands were executed."""
     for pending in writes:
         pending.error = error if not pending.results else OutcomeUnknownError(str(error))
     return writes

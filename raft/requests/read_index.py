@@ -1,20 +1,23 @@
-"""Linearizable reads (thesis 6.4).
+"""Linearizable reads on the leader, by ReadIndex or by lease (thesis 6.4).
 
 A read must see every write that was answered before it began. The leader has them all, but it may
 have been deposed without knowing it: then another leader has answered newer writes. There are two
 ways out.
 
 **Read rounds**, the default. The leader notes its commit index as the *read index*, and begins a
-round of heartbeats. If a majority answers it, no other leader was elected before the round began. So
-the read is right once the state machine has applied the read index. Reads that arrive during a round
+round of heartbeats. If a majority answers it, no other leader was elected before the round began.
+So
+the read is right once the state machine has applied the read index. Reads that arrive during a
+round
 share the next one.
 
 **The lease** (``Lease``), if clocks can be trusted to run at nearly the same rate. A follower that
 answered a heartbeat votes for nobody for an election timeout. So a round that a majority has
 answered keeps other leaders away until then, and the leader can answer reads at once.
 
-A follower asks the leader for the read index (``raft/requests/follower_reads.py``). Whatever a read waits for,
-it waits in one list, ``Reads``. Rounds and questions know no reads, only their own numbers.
+A follower requests the read index from the leader (``raft/requests/follower_reads.py``). All reads
+wait in one list, ``PendingReads``. Rounds and ReadIndex requests know only their own numbers, not
+the reads.
 
 No I/O. The lease gets its clock as a parameter.
 """
@@ -29,22 +32,23 @@ from raft.requests.pending import Pending
 
 
 class Reads:
-    """All reads under way. Each is taken out once, and ends then. No lock of its own: the node's."""
+    """All reads in flight. Each is removed once, to complete. Guarded by the node's lock."""
 
     def __init__(self) -> None:
         self.waiting: list[Pending] = []
-        # What ``take_due`` has found nothing more for. A new ticket changes nothing about that: on a
-        # leader it is a round that is yet to begin, and a follower has no confirmed round.
+        # The arguments of the last ``take_ready``, for which nothing more is ready. A new
+        # read_round does not change that: on a leader it is yet to begin, and a follower has no
+        # confirmed round.
         self._looked_at: tuple[int, int] | None = None
 
     def add(self, reader: Pending) -> None:
-        """This one waits until its ``ticket`` is confirmed, and its ``last`` index applied."""
+        """Add a read that waits until its ``read_round`` is confirmed and ``last_index`` applied."""
         self.waiting.append(reader)
         if not reader.ticket:
             self._looked_at = None
 
     def take(self, is_meant: Callable[[Pending], bool] = lambda _: True) -> list[Pending]:
-        """Take these out."""
+        """Remove and return the reads that match ``predicate``."""
         taken = [reader for reader in self.waiting if is_meant(reader)]
         if taken:
             self.waiting = [reader for reader in self.waiting if not is_meant(reader)]
@@ -52,7 +56,7 @@ class Reads:
         return taken
 
     def take_due(self, confirmed_round: int, applied_index: int) -> list[Pending]:
-        """Those that may read now."""
+        """Remove and return the reads that may proceed now."""
         if self._looked_at == (confirmed_round, applied_index):
             return []
         due = self.take(lambda each: each.ticket <= confirmed_round and each.last <= applied_index)
@@ -87,7 +91,7 @@ class Lease:
         self._wait_until_s = 0.0
 
     def begin(self) -> None:
-        """This node has just become the leader."""
+        """Invalidate the lease, and start waiting out the previous leader's."""
         self._started.clear()
         self._noted_round = 0
         self._valid_until_s = 0.0
@@ -95,7 +99,7 @@ class Lease:
             self._wait_until_s = self._clock() + self._election_timeout_min_s
 
     def follow(self, leadership: Leadership) -> None:
-        """Note a round that has begun, before its messages leave, and those that are confirmed."""
+        """Record a new round before its messages are sent, and extend the lease by confirmed ones."""
         if not self.is_enabled or not leadership.term:
             self._valid_until_s = 0.0
             return

@@ -1,13 +1,13 @@
-"""What callers of this node want: their reads and writes, whoever leads.
+"""Routes this node's reads and writes, whichever node leads, and completes them.
 
-``raft/requests/pending_writes.py`` knows what becomes of the writes, ``raft/requests/read_index.py`` which reads wait. This file
-brings them on their way: into this leader's log, to a leader elsewhere, or to a round of heartbeats. It
-also takes what followers hand to this leader.
+``raft/requests/pending_writes.py`` tracks the writes, ``raft/requests/read_index.py`` the reads.
+This module routes them: into this leader's log, to a remote leader, or to a heartbeat round. It
+also accepts the proposals that followers forward to this leader.
 
-A caller that *may follow* does not mind a change of the leader. Its read begins anew, and its write is
-handed to the next leader if it was certainly not done. The others get an error.
+A request with ``forward_to_leader`` survives a leader change. Its read restarts, and its write goes
+to the next leader if it was definitely not executed. Other requests fail.
 
-No lock of its own: call it with the node's lock held.
+Call it with the node's lock held.
 """
 
 from __future__ import annotations
@@ -55,12 +55,12 @@ from raft.transport.links import PeerLinks
 APPLY_LAG_MAX: Final = 20_000
 # Large values may travel as slowly as this, to the leader and back.
 SLOW_BYTES_PER_S: Final = 1024 * 1024
-# The ticket of a read that this leader could not begin yet. No round has it.
+# The read_round of a read that this leader could not start yet. No round has this number.
 _NOT_BEGUN: Final = sys.maxsize
 
 
 class Callers:
-    """Those who wait for something, on this node and on its followers."""
+    """Tracks pending reads and writes, of local callers and of followers."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class Callers:
         wake: Callable[[], None],
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
-        """What ends is added to ``calls``, which somebody makes without the lock after ``wake``."""
+        """Completions are queued in ``callbacks``; raft-loop runs them, unlocked, after ``wake``."""
         self._config = config
         self._core = core
         self._machine = machine
@@ -99,24 +99,27 @@ class Callers:
         self.questions = Questions(core, rng.getrandbits(62))
         self.writes = Writes()
         self._long_writes = LongWrites(core.config, rng, self._write_short, self.deadline_s)
-        self.least_basis = 0  # see ``RaftNode.outdate``
+        self.least_basis = 0  # see ``RaftNode.reject_older_than``
         self._refusing_index = 0  # up to here the log may have commands that refuse later ones
-        self._withheld: list[Pending] = []  # writes that are done, and may not be answered yet
+        self._withheld: list[
+            Pending
+        ] = []  # writes that are applied, but may not be acknowledged yet
         self.forwarding = Forwarding(core, self.writes, int(boot_id, 16))
         self._boot = bytes.fromhex(boot_id)  # begins the marks of this node's writes
         self._intake = Intake(core)
         self.proposals: deque[Proposal] = deque()  # that followers have sent
-        self.taken_bytes = 0  # of all commands that this node has taken from followers
-        # While this is true, writes of others wait for a moment: the program has reasons.
+        self.taken_bytes = 0  # of all commands accepted from followers
+        # While this returns true, the application is holding back queued and forwarded writes.
         self.holds_back: Callable[[], bool] = lambda: False
         # Followers that wait for a commit index: they have clients to answer.
         self._awaited: dict[MemberId, int] = {}
-        # What writes may count on, here and as the leader has said. Any thread may read these.
+        # The disk space available to writes: here, and as the leader reported. Any thread may read
+        # these.
         self.room = self.leaders_room = Room.PLENTY
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody waits."""
+        """Whether no request is pending."""
         return self.writes.is_empty and not (self.reads.waiting or self._long_writes.waiting)
 
     @property
@@ -125,21 +128,21 @@ class Callers:
         since_s = self._leaderless_since_s
         return 0.0 if since_s is None else self._now_s() - since_s
 
-    # ---- Who waits no longer -------------------------------------------------------------------
+    # ---- Completing requests -------------------------------------------------------------------
 
     def close(self, why: str) -> None:
-        """End all, for good."""
+        """Fail all pending requests, and refuse new ones permanently."""
         self._is_closed = True
         self.end_all(why)
 
     def leader_changed(self, *, has_stepped_down: bool) -> None:
-        """The role, the term or the leader has changed."""
+        """Fail, requeue or restart pending requests after a change of role, term or leader."""
         if self._core.serving_id is not None:
             self._leaderless_since_s = None
         elif self._leaderless_since_s is None:
             self._leaderless_since_s = self._now_s()
         self.leaders_room = Room.PLENTY
-        # Others have led, and may have put some there.
+        # Other leaders may have appended commands that refuse later ones.
         self._refusing_index = self._core.log.last_index
         if has_stepped_down:
             # Not the present commit index: that may be the next leader's, over other entries.
@@ -152,18 +155,18 @@ class Callers:
                 self.writes.add(pending)
             else:
                 self._end(ended([pending], self._core.not_leader()))
-        # Reads for one leadership end, the others begin anew.
+        # Reads for one leadership fail, the others restart.
         self.questions.clear()
         self._begin_anew(self.reads.take())
 
     @property
     def has_hurried(self) -> bool:
-        """Whether ``take_hurried`` is likely to find some. It needs no lock."""
+        """Whether ``take_commit_waiters`` is likely to find any. Needs no lock."""
         awaited = self._awaited
         return bool(awaited) and min([*awaited.values()], default=0) <= self._core.log.commit_index
 
     def take_hurried(self) -> set[MemberId]:
-        """The followers that have to hear at once what is committed."""
+        """Remove and return the followers whose forwarded writes are now committed."""
         if not self._awaited:
             return set()
         commit_index = self._core.log.commit_index
@@ -173,7 +176,7 @@ class Callers:
         return hurried
 
     def tick(self, ticks: int, now_s: float) -> None:
-        """Time has passed: end who has waited too long, and ask again what was not answered."""
+        """Time out overdue requests, and retry unanswered ones."""
         self.questions.tick(ticks)
         self.forwarding.tick(ticks)
         self.answer_writes()
@@ -190,7 +193,7 @@ class Callers:
         self._end(self.writes.late(now_s, OutcomeUnknownError(text), error))
 
     def finish(self, done: Sequence[Pending]) -> None:
-        """Let those who waited know that it has ended well."""
+        """Complete successful requests. Continues in each one's ``on_done`` on raft-loop."""
         core = self._core
         for pending in done:
             # A read is answered from this node's state. If role, term or leader change, the node gives
@@ -203,13 +206,13 @@ class Callers:
             self._wake()
 
     def _end(self, failed: Sequence[Pending]) -> None:
-        """Let those know who waited in vain: each has its error."""
+        """Complete requests whose ``error`` is set. Continues in their ``on_done`` on raft-loop."""
         if failed:
             self._calls.extend(pending.finish for pending in failed)
             self._wake()
 
     def end_all(self, why: str) -> None:
-        """This node answers nobody any more: what it has under way may be done elsewhere."""
+        """Fail every pending request. Writes in flight may still be executed elsewhere."""
         error = self._core.not_leader()
         self.questions.clear()
         self._end(ended(self.reads.take(), error))
@@ -238,19 +241,19 @@ class Callers:
             raise self._core.not_leader()
 
     def deadline_s(self, size_bytes: int = 0) -> float:
-        """When somebody who waits from now on, with so much to write, has waited in vain."""
-        # A leader without a majority steps down long before this, and what may follow another one has
-        # time for an election. For the others, the deadline is for disks that hang.
+        """The deadline for a request that starts now and writes ``size_bytes``."""
+        # A leader without a majority steps down long before this, and a forwardable request has
+        # time for an election. For the others, the deadline covers disks that hang.
         now_s, patience_s = self._now_s(), 2 * self._config.election_timeout_max_s
         if self._leaderless_since_s is not None:
-            # Who comes late to an outage need not wait as long as the first one.
+            # A request that arrives late in an outage need not wait as long as the first.
             patience_s = max(patience_s / 10, self._leaderless_since_s + patience_s - now_s)
         return now_s + patience_s + size_bytes / SLOW_BYTES_PER_S
 
     # ---- Writes --------------------------------------------------------------------------------
 
     def write(self, pending: Pending) -> None:
-        """Put these commands into the log, or see to it that a leader does.
+        """Append the commands to the log, or queue them for a leader.
 
         Raises what ``RaftNode.propose_later`` raises; then nothing was proposed.
         """
@@ -262,7 +265,7 @@ class Callers:
             self._write_short(pending)
 
     def _write_short(self, pending: Pending) -> None:
-        """The same, with each command as one entry."""
+        """Like ``write``, with each command as one entry."""
         if self._core.role is Role.LEADER and not (pending.may_follow and self.writes.has_waiting):
             try:
                 self._propose(pending)
@@ -307,18 +310,18 @@ class Callers:
         return self._applier.applied_index >= self._refusing_index and not self._machine.refuses
 
     def _note_refusing(self, commands: Sequence[bytes]) -> None:
-        """The last entries of the log are these."""
+        """Record whether ``commands``, just appended, may refuse later ones."""
         if self._config.async_replication and any(map(self._machine.may_refuse_others, commands)):
             self._refusing_index = self._core.log.last_index
 
     @property
     def room_trouble(self) -> str:
-        """Why clients may not write all now; "" if they may."""
+        """Which writes are rejected for lack of disk space; "" if none."""
         leads = self._core.role is Role.LEADER
         return self._disk_health.room_trouble(self.room if leads else self.leaders_room)
 
     def tell_room(self) -> None:
-        """Tell the followers, which have clients too."""
+        """Report the disk space available to writes to the followers, which have clients too."""
         me, term = self._core.member_id, self._core.term
         self._links.put(RoomReport(me, member_id, term, self.room) for member_id in self._links)
 
@@ -338,7 +341,7 @@ class Callers:
         ]
 
     def move_writes(self) -> None:
-        """Bring the writes that wait on their way: those of this node's callers, and of followers."""
+        """Propose or forward the queued writes, and accept those forwarded by followers."""
         if self._long_writes.waiting:
             self._end(self._long_writes.move())
         if self.writes.has_waiting:
@@ -361,7 +364,7 @@ class Callers:
                 self._links.put([reply])
 
     def _propose_first(self) -> bool:
-        """Propose one that waits; False: not now."""
+        """Propose the oldest queued write. False if that is not possible now."""
         pending = self.writes.take_first()
         try:
             self._propose(pending)
@@ -376,7 +379,7 @@ class Callers:
         """Append what a follower has sent. Raises RaftError."""
         self._check_room()
         if self._core.membership.get(proposal.sender) is None:
-            raise NoLeaderError("a stranger")
+            raise NoLeaderError("the sender is not a member")
         if proposal.basis < self.least_basis:
             raise OutdatedError("the follower will know as soon as it has applied as much")
         self._core.propose(self._stamped(commands), mark=mark)
@@ -385,10 +388,11 @@ class Callers:
         self.taken_bytes += sum(map(len, commands))
 
     def proposal_answered(self, reply: ProposalReply) -> None:
-        """The leader has said how far it has come with this node's writes."""
+        """Handle the leader's reply to this node's forwarded writes."""
         self._end(self.forwarding.on_reply(reply))
 
     def applied(self, entries: Sequence[Entry], results: Sequence[object]) -> None:
+        """Complete the writes and reads that were waiting for these entries."""
         if done := self.writes.applied(entries, results, self._boot):
             # A leader whose lease still runs may answer reads that do not see them.
             self._withheld += done
@@ -396,23 +400,23 @@ class Callers:
         self.answer_reads()
 
     def answer_writes(self) -> None:
-        """Answer the writes that are done, unless an earlier leader's lease may still run."""
+        """Acknowledge the applied writes, unless an earlier leader's lease may still be valid."""
         if self._withheld and not self._lease.must_wait():
             done, self._withheld = self._withheld, []
             self.finish(done)
 
     def restored(self, index: int) -> None:
-        """A state has taken the place of the entries up to here."""
+        """Update pending requests after a snapshot has replaced the entries up to ``index``."""
         self._end(self.writes.covered(index, self._core.log.term_at(index)))
         self.answer_reads()
 
     # ---- Reads ---------------------------------------------------------------------------------
 
     def read(self, reader: Pending, *, asked_by: MemberId | None = None) -> None:
-        """Begin a read on this leader, for a client or for a follower that has asked.
+        """Start a read on this leader, for a client or for the follower ``asked_by``.
 
-        With ``needs_stamp`` the log has to say first what time it is. Raises NotLeaderError,
-        NoLeaderError, and then also BusyError or NoSpaceError.
+        With ``needs_timestamp``, a timestamp is logged first. Raises NotLeaderError, NoLeaderError,
+        and in that case also BusyError or NoSpaceError.
         """
         self.check_leading()
         core = self._core
@@ -423,7 +427,7 @@ class Callers:
         # to see them all the same.
         least = core.log.last_index if self._config.async_replication else core.read_index()
         reader.last = max(reader.last, least)
-        # A follower's question may be as good as a round: see raft/requests/follower_reads.py.
+        # A follower's request may be as good as a round: see raft/requests/follower_reads.py.
         needs_round = not self._lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))
         )
@@ -431,7 +435,7 @@ class Callers:
         self.reads.add(reader)
 
     def _propose_stamp(self) -> int:
-        """Put the time into the log; returns the index."""
+        """Append a timestamp command, and return its index."""
         if not self._clock.is_sure:
             raise NoLeaderError("the leader has yet to apply its log; try again")
         self._check_room()
@@ -439,10 +443,10 @@ class Callers:
         return 0 if stamp is None else self._core.propose([stamp])
 
     def read_anywhere(self, reader: Pending) -> None:
-        """Begin a read, or begin it anew: on this leader, or after asking another one.
+        """Start or restart a read: locally on the leader, or by a ReadIndex request on a follower.
 
-        Raises NotLeaderError if this node is no good: the leader can answer. If it leads, raises as
-        ``read``, but for NoLeaderError: the read then waits until somebody can answer.
+        Raises NotLeaderError if only the leader can serve it. On the leader, raises like ``read``,
+        except for NoLeaderError: the read then waits until some node can serve it.
         """
         core = self._core
         self._check_able()
@@ -469,7 +473,7 @@ class Callers:
                 self._end(ended([reader], error))
 
     def question_answered(self, reply: ReadIndexReply) -> None:
-        """The leader has answered: the reads that have asked go on once this node is that far."""
+        """Let the reads that this reply covers proceed once its read index is applied."""
         if self.questions.is_answered(reply):
             for reader in self.reads.take(lambda reader: reader.ticket == reply.number):
                 reader.ticket, reader.last = 0, reply.read_index
@@ -477,7 +481,7 @@ class Callers:
                 self.reads.add(reader)
 
     def answer_reads(self) -> None:
-        """Let the reads go on that wait for nothing any more."""
+        """Complete the reads whose round is confirmed and whose index is applied."""
         if self.reads.waiting:
             confirmed_round = self._core.leadership.confirmed_round
             self.finish(self.reads.take_due(confirmed_round, self._applier.applied_index))

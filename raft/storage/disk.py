@@ -1,8 +1,8 @@
-"""Calls that change a disk, and its free space.
+"""Durable file operations, and disk space queries.
 
 File systems differ more than their manuals say. If one lacks a call that only makes things faster
-or safer, this module does without it and the log says so. A disk that has no room is told apart
-from one that fails: the first can be helped while the node waits.
+or safer, this module does without it and logs that. A full disk is distinguished from a failing
+one: it can be fixed while the node waits.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ NOT_SUPPORTED: Final = frozenset(
     {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.ENOTTY, errno.EOPNOTSUPP, errno.EPERM}
 )
 _F_FULLFSYNC: Final = 51  # a command of macOS' fcntl(2)
-# What makes the log durable, for people.
+# The name of the sync call, for log messages.
 SYNC_NAME: Final = "fdatasync" if IS_LINUX else "F_FULLFSYNC"
 
-# Errors of a disk that takes no more. A person can mend each of them while the node waits.
+# Errors of a disk that accepts no more writes. An operator can fix each while the node waits.
 DISK_FAULTS: Final = {
     errno.ENOSPC: "the disk is full",
     errno.EDQUOT: "the disk quota is used up",
@@ -58,11 +58,11 @@ _HEED_DSYNC: Final = frozenset(
 
 
 class DiskRefusesError(OSError):
-    """The disk took no more, for one of DISK_FAULTS; nothing was synced, so nothing is in doubt."""
+    """A write failed with one of RECOVERABLE_DISK_ERRORS. Nothing was synced or is in doubt."""
 
 
 class RefusalsToldApart:
-    """Turns the OSErrors of DISK_FAULTS into DiskRefusesError, within a ``with``."""
+    """Context manager that turns RECOVERABLE_DISK_ERRORS into RecoverableDiskError."""
 
     def __enter__(self) -> None:
         pass
@@ -72,7 +72,7 @@ class RefusalsToldApart:
             raise DiskRefusesError(error.errno, error.strerror) from error
 
 
-refusals_told_apart: Final = RefusalsToldApart()  # it has no state: one serves all
+refusals_told_apart: Final = RefusalsToldApart()  # stateless, so one instance is enough
 
 
 # ---- Changing a disk ---------------------------------------------------------------------------
@@ -92,7 +92,7 @@ def sync(fd: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """The calls that change the disk, so that a test can watch them or make them fail."""
+    """The system calls that change the disk, injectable so that tests can observe or fail them."""
 
     pwrite: Callable[[int, bytes, int], int] = os.pwrite
     fdatasync: Callable[[int], None] = os.fdatasync if IS_LINUX else sync
@@ -105,7 +105,7 @@ class Disk:
 
 
 def system_disk(directory: Path) -> Disk:
-    """The disk that holds the directory, which need not exist yet."""
+    """The best ``DiskOps`` for the file system of ``directory``, which need not exist yet."""
     if not IS_LINUX or file_system_type(str(_existing(directory))) not in _HEED_DSYNC:
         return Disk()
     if not hasattr(os, "RWF_DSYNC"):  # as the Pythons of conda-forge and uv
@@ -120,7 +120,7 @@ def system_disk(directory: Path) -> Disk:
 
 
 def write_all(pwrite: Callable[[int, bytes, int], int], fd: int, data: bytes, offset: int) -> None:
-    """Write all of ``data``, in one call if the disk takes it. Raises DiskRefusesError, OSError."""
+    """Write all of ``data``, in one call if possible. Raises RecoverableDiskError or OSError."""
     with refusals_told_apart:
         written = pwrite(fd, data, offset)
         while written < len(data):  # the disk may be full, which the next call will tell
@@ -128,9 +128,10 @@ def write_all(pwrite: Callable[[int, bytes, int], int], fd: int, data: bytes, of
 
 
 def create(path: Path) -> BinaryIO:
-    """A new file that only its owner may read, in place of whatever is there.
+    """Create a file that only its owner may read, replacing whatever is there.
 
-    Somebody else may have put a link there, if others can write to the directory. It is removed, and
+    Somebody else may have put a link there, if others can write to the directory. It is removed,
+    and
     not followed. Raises OSError.
     """
     path.unlink(missing_ok=True)
@@ -138,7 +139,7 @@ def create(path: Path) -> BinaryIO:
 
 
 def write_new(path: Path, pieces: Iterable[bytes]) -> None:
-    """``create`` a file with this content, and make the content durable. Raises OSError."""
+    """``create_private`` a file with this content, and sync the content. Raises OSError."""
     with create(path) as file:
         file.writelines(pieces)
         file.flush()
@@ -187,7 +188,7 @@ def log_once(level: int, text: str) -> None:
     log.log(level, "%s", text)
 
 
-# ---- Looking at a disk -------------------------------------------------------------------------
+# ---- Inspecting a disk -------------------------------------------------------------------------
 
 
 def file_bytes_max() -> int:

@@ -1,7 +1,7 @@
-"""This node's own disk: free space, refusals, hangs.
+"""Monitors this node's disk for low space, refused writes and hangs.
 
-``raft/driver/leader_eligibility.py`` decides what follows from that. The methods run on the threads that their rulers
-name, and with the node's lock held only if they say so.
+``raft/driver/leader_eligibility.py`` acts on the findings. Each section's heading names the thread
+that runs its methods, and whether the node's lock is held.
 """
 
 from __future__ import annotations
@@ -16,37 +16,37 @@ from raft.storage.wal import ReplicationLog
 
 log = logging.getLogger(__name__)
 
-# With less room than the reserve, the program may refuse what takes room. With less than the floor, nothing is
-# written, so that everything accepted before still fits. There is a warning long before. On a small
-# disk each of these is a share of the whole: in a container, /dev/shm has 64 MiB.
+# Below the reserve, the application may reject writes that need space. Below the floor, nothing is
+# written, so that everything already accepted still fits. A warning comes long before. On a small
+# disk each limit is a share of the total: in a container, /dev/shm has 64 MiB.
 DISK_WARNING_BYTES: Final = 256 * 1024 * 1024
 DISK_RESERVE_BYTES: Final = 64 * 1024 * 1024
 DISK_FLOOR_BYTES: Final = 32 * 1024 * 1024
 DISK_WARNING_SHARE: Final = 1 / 2
 DISK_RESERVE_SHARE: Final = 1 / 4
 DISK_FLOOR_SHARE: Final = 1 / 8
-# A disk that was short has room again only when it has this many times the reserve. Otherwise two
-# nodes whose disks are at the limit would hand the leadership to and fro.
+# Hysteresis: a low disk recovers only at this many times the reserve. Otherwise two nodes at the
+# limit would pass the leadership back and forth.
 RECOVERY_FACTOR: Final = 1.25
 
 
 class DiskHealth:
-    """This node's own disk, as observed."""
+    """The observed health of this node's disk."""
 
     def __init__(self, disk: ReplicationLog, machine: StateMachine) -> None:
         self._disk = disk
         self._machine = machine
-        self.room = Room.PLENTY  # as it was at the last look; any thread may read it
+        self.room = Room.PLENTY  # at the last check; any thread may read it
         self._free_bytes = self._warning_bytes = DISK_WARNING_BYTES
         self._refusal = ""  # why the disk takes nothing now
         self.hangs = False
-        # How many ticks the present write has taken. A process that stands still counts none.
+        # How many ticks the current write has taken. A paused process counts none.
         self._writing_ticks = 0
         self._writes_done = self._writes_watched = 0
 
     @property
     def trouble(self) -> str:
-        """The fault of the disk, for a person; "" if it has none."""
+        """A description of the disk's problem; "" if it has none."""
         if self._refusal:
             return f"{self._refusal}: free some space or repair the disk. The node then continues by itself"
         if self.hangs:
@@ -58,7 +58,7 @@ class DiskHealth:
         return ""
 
     def room_trouble(self, room: Room) -> str:
-        """Which writes are refused while the cluster has this ``room``; "" if none is."""
+        """Which writes are rejected while the cluster has this ``disk_space``; "" if none."""
         if room is Room.PLENTY:
             return ""
         what = self._machine.refused_when_short if room is Room.SHORT else "all writes"
@@ -70,7 +70,7 @@ class DiskHealth:
     # ---- Thread raft-log-writer, without the lock ----------------------------------------------
 
     def look(self) -> None:
-        """See how much room there is."""
+        """Measure the free space, update ``disk_space``, and log any change."""
         before = self._step
         total_bytes = self._disk.bytes_total()
         self._warning_bytes = min(DISK_WARNING_BYTES, int(total_bytes * DISK_WARNING_SHARE))
@@ -83,24 +83,23 @@ class DiskHealth:
         else:
             self.room = Room.NONE
         if before != self._step:
-            log.warning("%s", self.trouble or "the disk has room again")
+            log.warning("%s", self.trouble or "the disk has free space again")
 
     @property
     def _step(self) -> tuple[Room, bool]:
-        """The state of the disk as far as a change of it is worth a line in the log."""
+        """The disk's state, at the granularity at which changes are logged."""
         return self.room, self._free_bytes < self._warning_bytes
 
     # ---- The thread that writes to the log, without the lock -----------------------------------
 
     def refused(self, error: DiskRefusesError) -> None:
-        """The disk has refused a write, which will be tried again."""
+        """Record that the disk refused a write, which will be retried."""
         refusal = DISK_FAULTS[error.errno or 0]
         if refusal != self._refusal:
             log.error("%s: this node can't write until that is solved (%s)", refusal, error)
         self._refusal = refusal
 
     def written(self) -> None:
-        """The disk has taken a write."""
         self._writes_done += 1
         if self._refusal:
             self._refusal = ""
@@ -109,7 +108,7 @@ class DiskHealth:
     # ---- Thread raft-timer, with the lock ------------------------------------------------------
 
     def tick(self, ticks: int, ticks_max: int, *, is_writing: bool) -> bool:
-        """This many ticks have passed. True if ``hangs`` has changed.
+        """Advance the hang timer by ``ticks``. True if ``is_hung`` has changed.
 
         A disk hangs if one write takes more than ``ticks_max``.
         """

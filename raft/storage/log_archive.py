@@ -1,12 +1,15 @@
-"""All that members of a cluster have kept of their logs, for a program that looks into the past.
+"""Reads the members' archived and live log segments, for point-in-time recovery.
 
-A log drops its oldest segments when a saved state covers them. With ``keep_dropped`` they stay in the
+A log drops its oldest segments when a saved state covers them. With ``keep_dropped`` they stay in
+the
 directory under another name. Any process may read all of them, while the member goes on writing.
 
-Rule 1: the name of a kept segment says which of its entries count. Others in it were replaced, and what
-has replaced them may be gone: a log that begins anew (``ReplicationLog.reset``) leaves a gap.
+Rule 1: the name of an archived segment says which of its entries are valid. Others in it were
+replaced, and their replacements may be gone: resetting a log (``ReplicationLog.reset``) leaves a
+gap.
 Rule 2: members may differ at the end of their logs, where entries are not committed. Of two entries
-with one index the one of the higher term counts (paper 5.4.3). So the log that would win an election
+with one index the one of the higher term counts (paper 5.4.3). So the log that would win an
+election
 comes first, and the others only fill its gaps, with what was committed for sure.
 """
 
@@ -36,7 +39,7 @@ _KEPT_NAME: Final = re.compile(r"log-[0-9a-f]{8}-([0-9a-f]{16})-([0-9a-f]{16})\.
 
 
 class Stretch(NamedTuple):
-    """The entries of one segment that count: those from ``first`` to before ``end``."""
+    """The valid entries of one segment: from ``first`` up to, but excluding, ``end``."""
 
     first: int
     end: int
@@ -49,20 +52,20 @@ class Stretch(NamedTuple):
 
 
 class MemberLog(NamedTuple):
-    """What one member has of the log."""
+    """The log segments of one member, archived and live."""
 
     last: tuple[int, int]  # term and index of its last entry: the higher, the better
     stretches: Sequence[Stretch]  # in the order of their indexes; there may be gaps
 
 
 def kept_stretches(directory: Path) -> list[Stretch]:
-    """What has left the log in a data directory, and was kept. Raises OSError."""
+    """The ranges of the archived segments in a data directory. Raises OSError."""
     found = ((_KEPT_NAME.fullmatch(path.name), path) for path in directory.iterdir())
     return sorted(Stretch(int(m[1], 16), int(m[2], 16), path) for m, path in found if m)
 
 
 def first_without_gap(directory: Path) -> int:
-    """The entry from which on this member has all of the log. Raises OSError."""
+    """The index from which this member has the log without gaps. Raises OSError."""
     first = min(_first_index(path) for path in directory.glob("log-*.seg"))
     for stretch in reversed(kept_stretches(directory)):
         if stretch.end < first:
@@ -76,7 +79,7 @@ def _first_index(segment: Path) -> int:
 
 
 def member_log(directory: Path) -> MemberLog | None:
-    """What the member with this data directory has; None if that is nothing.
+    """List the log segments in a member's data directory; None if there are none.
 
     Raises CorruptLogError, UnknownFormatError or OSError.
     """
@@ -103,9 +106,9 @@ def member_log(directory: Path) -> MemberLog | None:
 
 
 def committed(log: MemberLog, index: int) -> MemberLog:
-    """What was committed for sure if the member has saved the state after ``index``.
+    """The part of ``log`` that is surely committed if the member saved its state at ``index``.
 
-    Others may have replaced the rest. What has left the log was committed.
+    The rest may have been replaced. Archived segments are committed.
     """
     stretches = (
         each if each.path.suffix == ".kept" else each._replace(end=min(each.end, index + 1))
@@ -115,7 +118,7 @@ def committed(log: MemberLog, index: int) -> MemberLog:
 
 
 def stretches_after(logs: Sequence[MemberLog], index: int) -> Iterator[Stretch]:
-    """Where the entries after ``index`` are, in their order, up to the first one that no log has.
+    """Yield the ranges of the entries after ``index``, up to the first that no log has.
 
     ``logs`` are in their order, the best first.
     """
@@ -147,7 +150,7 @@ def term_at(logs: Sequence[MemberLog], index: int) -> int | None:
 
 
 def read_stretch(stretch: Stretch) -> Sequence[Entry]:
-    """Its entries. Raises CorruptLogError if one is missing, or OSError."""
+    """Read the entries of a range. Raises CorruptLogError if one is missing, or OSError."""
     entries = _read(stretch.path)
     start = stretch.first - entries[0].index if entries else 0
     entries = entries[start : start + stretch.end - stretch.first]
@@ -157,7 +160,7 @@ def read_stretch(stretch: Stretch) -> Sequence[Entry]:
 
 
 def _open(path: Path) -> BinaryIO:
-    """The segment, also if it has left the log since it was found."""
+    """Open a segment, even if it has been archived since it was listed."""
     try:
         return path.open("rb")
     except FileNotFoundError:

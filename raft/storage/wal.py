@@ -1,4 +1,4 @@
-"""The log on disk: append-only segment files.
+"""The write-ahead log: append-only segment files.
 
 Rule 1: ``append`` returns only when its whole batch is on the disk: one write, one sync.
 Rule 2: after a failed write or sync nothing is appended any more. The kernel may have marked the
@@ -8,9 +8,8 @@ Rule 3: bytes that were written are never changed. If an entry's index is in the
 new entry replaces the old one and everything after it. So the later one of two records counts.
 Rule 4: behind the last record a file holds nothing but zeros. They mark its clean end.
 Rule 5: entries leave the log at its front in whole segments, the oldest first (``drop_before``), or
-all at once (``reset``). If a crash interrupts that, the files that are left are still a whole log.
-With ``keep_dropped`` the segments of ``drop_before`` only get another name, for programs that want
-to read the past.
+all at once (``reset``). If a crash interrupts that, the remaining files are still a valid log. With
+``keep_dropped``, ``drop_before`` archives segments by renaming them, for point-in-time recovery.
 
 A data directory, and what is in its files (integers big-endian, numbers in names hexadecimal):
 
@@ -18,14 +17,15 @@ A data directory, and what is in its files (integers big-endian, numbers in name
     lock                                flock'ed by the process that uses it, and holds its pid
     log-<sequence>-<first index>.seg    a segment: file header, record, record, ..., zeros
     log-....seg.torn                    the last torn tail that was cut from this segment
-    log-<sequence>-<first>-<end>.kept   a segment that has left the log, and is kept: its
+    log-<sequence>-<first>-<end>.kept   an archived segment: its valid
                                         entries from the first to before the end
     record                              header (length, kind, two CRC32), payload: one batch;
                                         the header never crosses a sector's border
     payload                             the hard state, if it changed; ``raft/core/entries.py``
 
 One thread at a time appends, saves the identity or closes: the one that holds the core's Ready. Any
-thread reads. Read on in ``raft/storage/wal_recovery.py`` (opening) and ``raft/storage/wal_format.py`` (bytes).
+thread reads. Read on in ``raft/storage/wal_recovery.py`` (opening) and
+``raft/storage/wal_format.py`` (bytes).
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class ReplicationLog:
         is_witness: bool = False,
         disk: Disk | None = None,
     ) -> None:
-        """``fsync=False`` trusts the power supply: nothing waits for the disk.
+        """``fsync=False`` skips all syncs, which is unsafe on power loss.
 
         A segment exceeds ``segment_bytes_max`` only if a single batch does. Raises DataDirError or
         OSError.
@@ -131,9 +131,9 @@ class ReplicationLog:
         else:
             way = "RWF_DSYNC" if self._disk.pwrite_durably else SYNC_NAME
             log_once(logging.INFO, f"writes to the log in {directory} are synced by {way}")
-        # Set while the disk is being changed, and for good if that fails (Rule 2).
+        # Set while the disk is being changed, and permanently if that fails (Rule 2).
         self._broken = False
-        # By sequence, in their order. Any thread may look; records are appended to the last.
+        # By sequence, in order. Any thread may read; records are appended to the last.
         self._segments: dict[int, Segment] = {}
 
         self._make_directory(directory)
@@ -170,7 +170,7 @@ class ReplicationLog:
             sync_directory(directory.parent, self._disk.fsync)
 
     def _lock_directory(self) -> int:
-        """Take the lock. The kernel gives it back when this process ends, for whatever reason."""
+        """Lock the directory. The kernel releases the lock when this process exits, however it does."""
         fd = os.open(self._directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -213,7 +213,7 @@ class ReplicationLog:
 
     @property
     def hard_state(self) -> HardState:
-        """The one on the disk."""
+        """The hard state on disk."""
         return self._index.hard_state
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
@@ -222,9 +222,9 @@ class ReplicationLog:
         (A very long batch takes several.) The entries' indexes are consecutive, and leave no gap
         after the log's last.
 
-        Raises DiskRefusesError: the same may be appended again, and is then written anew from its
-        beginning. Any other OSError is fatal to the node: only a restart finds out what is on
-        the disk.
+        Raises RecoverableDiskError: the same batch may be appended again, and is then rewritten
+        from its beginning. Any other OSError is fatal to the node: only a restart finds out what is
+        on the disk.
         """
         if hard_state is None and not entries:
             return
@@ -313,7 +313,7 @@ class ReplicationLog:
 
         A durable state has to cover that entry by now.
         A crash leaves the old log or the new one; the hard state is the same in both. Raises
-        DiskRefusesError: then nothing is changed, and it may be tried again.
+        RecoverableDiskError: then nothing is changed, and it may be tried again.
         """
         assert self.identity is not None, "a log belongs to a member before it says anything"
         assert 0 <= term <= self._index.hard_state.term
@@ -447,7 +447,7 @@ class ReplicationLog:
         return self._segments[self._last_sequence]
 
     def _begin_change(self) -> None:
-        """Refuse to change the disk after a failure. This change counts as one until it is done."""
+        """Raise if an earlier change failed; else mark the log broken until this one succeeds."""
         if self._broken:
             raise OSError(errno.EIO, "an earlier write to the log failed: restart the node")
         self._broken = True
@@ -482,7 +482,7 @@ class ReplicationLog:
         segment = Segment(path, fd, first)
         try:
             # The header alone, without zeros. So a longer file has had a record (see
-            # ``is_cut_short``).
+            # ``is_incomplete_segment``).
             write_all(self._disk.pwrite, fd, encode_segment_header(header), 0)
         except DiskRefusesError:
             self._disk.unlink(path)  # it would be in the way of the next attempt

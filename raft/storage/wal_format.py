@@ -1,4 +1,4 @@
-"""The log's files as bytes, and what damage means.
+"""The on-disk format of the log, and how torn writes are told from corruption.
 
 A disk writes a sector whole or not at all. So after a crash, sectors of the last record may be
 missing, which shows as zeros. That is a *torn* record: nobody relies on it, and it can be cut
@@ -24,9 +24,9 @@ from raft.core.entries import Entry, HardState, UnknownKindError, decode_entries
 from raft.core.membership import Identity
 
 FORMAT_VERSION = 2  # of identity.json and of segments; 1 was never released
-# Of a witness's identity.json. An older program must not take that for a node whose state is empty.
+# Of a witness's identity.json. An older version must not mistake it for a node with an empty state.
 WITNESS_FORMAT_VERSION = 3
-_READ_BYTES = 4 << 20  # recovery reads a segment in pieces of this size
+_READ_BYTES = 4 << 20  # recovery reads a segment in chunks of this size
 SECTOR_BYTES = 512
 
 _WHAT_TO_DO = (
@@ -73,14 +73,14 @@ class FilesGoneError(DataDirError):
 
 
 class UnknownFormatError(DataDirError):
-    """Another version of the program, with another file format, wrote this directory."""
+    """A version with another file format wrote this directory."""
 
     def __init__(self, path: Path, what: str) -> None:
         super().__init__(f"{path} {what}. Start the version of the program that wrote it.")
 
     @classmethod
     def of_version(cls, path: Path, version: object) -> UnknownFormatError:
-        """The file says that it has this version."""
+        """The error for a file with an unsupported format version."""
         text = f"has format version {version}, and this program reads only version {FORMAT_VERSION}"
         return cls(path, text)
 
@@ -96,7 +96,7 @@ class CorruptLogError(DataDirError):
 
 
 def unreadable(path: Path, offset: int, error: Exception) -> DataDirError:
-    """The error for a record that can't be decoded, for this reason."""
+    """The exception to raise for a record whose decoding failed with ``error``."""
     if isinstance(error, UnknownKindError):  # its checksum is right, so it is no damage
         return UnknownFormatError(path, f"is of a later version: {error}")
     return CorruptLogError(path, offset, str(error))
@@ -112,7 +112,7 @@ class TornRecordError(Exception):
 
 # ---- The format --------------------------------------------------------------------------------
 
-# Magic, format version, sequence, begins anew (0 or 1), first index, base term; the hard state's
+# Magic, format version, sequence, is reset (0 or 1), first index, base term; the hard state's
 # term and voted_for (empty: nobody); CRC32. All of it fits into one sector.
 _SEGMENT_HEADER = struct.Struct(">4sIIIQQQ64pI")
 SEGMENT_HEADER_BYTES = _SEGMENT_HEADER.size
@@ -132,13 +132,13 @@ _CRC_BYTES = 4  # at the end of each header, over everything before it
 
 
 def kept_path(segment: Path, first: int, end: int) -> Path:
-    """The name of a segment that has left the log, of which these entries count."""
+    """The path for an archived segment with the valid entries ``first`` to before ``end``."""
     start, _, _ = segment.stem.rpartition("-")
     return segment.with_name(f"{start}-{first:016x}-{end:016x}.kept")
 
 
 class SegmentHeader(NamedTuple):
-    """How the log stood when the segment was created. So it can be read without those before it.
+    """The log's state when the segment was created, so it can be read without earlier ones.
 
     If there are some, the header also shows whether they belong to the same log.
     """
@@ -276,10 +276,10 @@ def scan(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, int, int, 
 
 
 def _judge_header(path: Path, fd: int, offset: int, size_bytes: int) -> Exception:
-    """Judge a record header with a wrong checksum: it is torn only if its sector is missing.
+    """Classify a record header with a wrong checksum: it is torn only if its sector is missing.
 
     Then there are zeros up to the sector's border. Later sectors of the same record may be there.
-    But there can't be another record after it, because only one write is under way at a time.
+    But there can't be another record after it, because only one write is in flight at a time.
     """
     data = os.pread(fd, size_bytes - offset, offset)
     if not _is_zero(data[: SECTOR_BYTES - offset % SECTOR_BYTES]):
@@ -308,7 +308,7 @@ def _holds_a_record(data: bytes) -> bool:
 
 
 def _judge_payload(path: Path, offset: int, payload: bytes, data_end: int) -> Exception:
-    """Judge a payload with a wrong checksum: torn only if it is the last, and lacks a sector.
+    """Classify a payload with a wrong checksum: torn only if it is the last, and lacks a sector.
 
     The rule is etcd's (wal/decoder.go, isTornEntry). The header is whole, so the sector in which it
     ends is there. Only the sectors after that one can be missing.
@@ -335,7 +335,7 @@ def _is_zero(data: bytes) -> bool:
 
 
 def identity_fields(identity: Identity, *, is_witness: bool) -> dict[str, object]:
-    """What the identity file says."""
+    """The fields of the identity file."""
     if is_witness:
         return {"format_version": WITNESS_FORMAT_VERSION, **identity._asdict(), "witness": True}
     return {"format_version": FORMAT_VERSION, **identity._asdict()}
@@ -348,7 +348,7 @@ def encode_identity(fields: dict[str, object]) -> bytes:
 
 
 def is_of_witness(data: bytes) -> bool:
-    """Whether this identity file, which was decoded, is that of a witness."""
+    """Whether this identity file, already validated, belongs to a witness."""
     return "witness" in json.loads(data)
 
 

@@ -1,10 +1,10 @@
-"""Which entries the log on disk holds, and where.
+"""The in-memory index of the write-ahead log: maps entries to file positions.
 
 Each append writes one batch: consecutive entries in one record. A batch may replace the end of the
 log, if entries there conflict with a new leader's. The old bytes stay in their file, so the index
 tells which part of which batch still counts.
 
-No I/O. The thread that writes to the log changes the index; any thread may look something up.
+No I/O. The thread that writes to the log changes the index; any thread may query it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Run(NamedTuple):
 
 
 class DiskIndex:
-    """The log's outline in memory: 24 bytes a batch, and the terms in runs.
+    """The position of each batch (24 bytes each), and the terms in runs.
 
     Invariant: rows are in the order of first indexes and of file positions alike. A row counts up
     to the first index of the next row: whatever its batch holds beyond was replaced.
@@ -48,7 +48,7 @@ class DiskIndex:
         self._sizes = array("I")
 
     def flaw(self, hard_state: HardState, entries: Sequence[Entry]) -> str | None:
-        """Why this can't be the next batch; None if it can."""
+        """Why this can't be the next batch; None if it is valid."""
         if hard_state is not self.hard_state:
             term, voted_for = self.hard_state
             if hard_state.term < term:
@@ -79,7 +79,7 @@ class DiskIndex:
         offset: int,
         size_bytes: int,
     ) -> None:
-        """This batch is on the disk. It replaces what the log held from its first index on."""
+        """Index a batch that is on disk. It replaces the log from its first index on."""
         self.hard_state = hard_state
         if not entries:
             return
@@ -101,7 +101,7 @@ class DiskIndex:
             self.last = entries[-1].index
 
     def reset(self, first: int, base_term: int) -> None:
-        """The log is empty; the entry ``first`` comes next."""
+        """Empty the index; the entry ``first`` comes next."""
         self.base_term = base_term
         self.term_runs.clear()
         with self._lock:
@@ -133,7 +133,7 @@ class DiskIndex:
         return sequence
 
     def span(self, sequence: int) -> tuple[int, int]:
-        """The entries of a segment that count: the first one, and the one after the last."""
+        """The valid entries of a segment: the first index, and the one after the last."""
         with self._lock:
             begin = bisect_left(self._sequences, sequence)
             end = bisect_right(self._sequences, sequence)
@@ -155,8 +155,7 @@ class DiskIndex:
         IndexError if the log does not hold all of them.
         """
         runs = []
-        # One hold of the lock for all. Between two, a new batch could replace entries of the first
-        # look.
+        # Hold the lock throughout: otherwise a new batch could replace entries already located.
         with self._lock:
             if not self.first <= first <= last <= self.last:
                 held = f"{self.first} to {self.last}"

@@ -1,10 +1,10 @@
-"""Opens the log on disk, and checks all of it.
+"""Crash recovery: opens the write-ahead log, verifies all of it, and cuts a torn tail.
 
 Rule 1: a crash can leave the last record incomplete (a *torn tail*). It was never acknowledged, so
 it is cut, and kept as a copy. Any other damage stops the node: the damaged entries may be ones that
 a majority counts on.
-Rule 2: what is read may be in the page cache only. So it is written again and synced before anyone
-hears of it.
+Rule 2: what is read may be in the page cache only. So it is rewritten and synced before anything
+relies on it.
 
 The files and their format: ``raft/storage/wal.py`` and ``raft/storage/wal_format.py``.
 """
@@ -42,7 +42,7 @@ def copy_of_torn(path: Path) -> Path:
 
 
 class Segment:
-    """An open file of the log. It closes when nobody uses it, so a drop waits for no reader."""
+    """An open segment file. It closes when unreferenced, so dropping it waits for no reader."""
 
     def __init__(self, path: Path, fd: int, first_index: int) -> None:
         self.path = path
@@ -59,7 +59,7 @@ class Segment:
 
 
 class Recovery:
-    """Reads a log that may have been left by a crash; its fields are what it found.
+    """Replays a log that a crash may have left behind. Its fields hold the result.
 
     Raises CorruptLogError, UnknownFormatError or OSError.
     """
@@ -72,7 +72,7 @@ class Recovery:
         self.segments: dict[int, Segment] = {}  # by sequence, in their order
         self.last_sequence = 0
         self.memberships: list[tuple[int, Membership]] = []  # by index
-        # Segments that don't count any more, because the log began anew.
+        # Segments that are obsolete because the log was reset.
         self.hidden: list[Path] = []
 
         for path in directory.glob("ahead-*.tmp"):  # which versions up to 0.5.0 may leave
@@ -85,12 +85,12 @@ class Recovery:
         if last is not None and len(headers) > 1 and last.records_end == SEGMENT_HEADER_BYTES:
             # A crash came between its creation and its first record. If that was to be a
             # replacement, the segment begins further back than the next record will. So create it
-            # anew when it is needed.
+            # again when it is needed.
             disk.unlink(self.segments.pop(self.last_sequence).path)
             self.last_sequence -= 1
 
     def _open_segments(self) -> list[SegmentHeader]:
-        """Open the segments that count, and return their headers."""
+        """Open the segments that are not obsolete, and return their headers."""
         paths = sorted(self._directory.glob("log-*.seg"))
         if self._identity is not None and not paths:
             raise CorruptLogError(self._directory, 0, "the log of this member is missing")
@@ -116,7 +116,7 @@ class Recovery:
         return headers
 
     def _enter_segment(self, header: SegmentHeader) -> None:
-        """Go on to this segment, if it continues what the segments before it hold."""
+        """Advance to this segment, after checking that it continues the ones before it."""
         _sequence, _begins_anew, first, base_term, hard_state = header
         path = self.segments[header.sequence].path
         # A segment that begins before all entries that are left has replaced them all. The segments
@@ -144,7 +144,7 @@ class Recovery:
         return CorruptLogError(self._directory / "identity.json", 0, "the identity is missing")
 
     def _replay(self, *, is_last: bool) -> None:
-        """Take in the last segment's records, cut a torn tail off, and sync the file."""
+        """Index the current segment's records, cut off a torn tail, and sync the file."""
         segment = self.segments[self.last_sequence]
         path, fd = segment.path, segment.fd
         offset, end = 0, SEGMENT_HEADER_BYTES

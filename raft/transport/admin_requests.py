@@ -1,8 +1,8 @@
-"""What a node asks before it is a peer.
+"""Admin requests: one-off requests to a peer port by a node that need not be a member.
 
-Both questions go to the peer port, on a connection of their own. The handshake names no cluster
-(``NO_CLUSTER``). Whoever listens answers a question only if the caller has proved that it knows the
-secret (``raft/transport/peer_auth.py``).
+Each uses its own connection, whose handshake names no cluster (``NO_CLUSTER``). Anyone may probe
+which node listens. A request is served only if the caller has authenticated with the cluster secret
+(``raft/transport/peer_auth.py``).
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from raft.transport.handshake import CONNECT_TIMEOUT_S, NO_CLUSTER, receive_text
 from raft.transport.peer_auth import StrangerError, Trust
 from raft.transport.sockets import refuse_self_connection
 
-# Program 0.1.0 does not answer while it joins a cluster. Shorter than a newcomer waits for its
-# answer.
+# Version 0.1.0 does not answer while it joins a cluster. Shorter than a joining node waits for its
+# reply.
 ASK_TIMEOUT_S: Final = 2.0
 
 
 class FirstProgramError(StrangerError):
-    """The other side runs the first program, which proves nothing and answers no questions."""
+    """The peer runs version 0.1.0, which supports neither authentication nor admin requests."""
 
 
 def _greeting(me: Identity, to: str, boot_id: str, program: Program) -> Hello:
@@ -44,9 +44,9 @@ def _connected(trust: Trust, address: tuple[str, int]) -> socket.socket:
 def who_listens(
     me: Identity, boot_id: str, program: Program, there: Member, trust: Trust
 ) -> Hello | Refused | None:
-    """Ask who answers at the address at which peers dial ``there``.
+    """Find out which node listens at the peer address of ``member``.
 
-    The answer's ids and boot id tell. None: someone accepts the connection, but does not answer in
+    The reply's ids and boot id identify it. None: the connection is accepted, but no reply comes in
     time. Raises OSError or FrameError.
     """
     with closing(_connected(trust, (there.host, there.peer_port))) as sock:
@@ -67,9 +67,9 @@ def ask(
     *,
     timeout_s: float,
 ) -> bytes:
-    """What the node whose peer port this is answers.
+    """Send ``request`` to the peer port at ``address``, and return the reply.
 
-    Raises OSError, FrameError, StrangerError, or FirstProgramError, which is one.
+    Raises OSError, FrameError, PeerAuthError, or its subclass LegacyPeerError.
     """
     with closing(_connected(trust, address)) as sock:
         greeting = _greeting(me, NO_CLUSTER, boot_id, program)

@@ -1,17 +1,19 @@
-"""The thread ``raft-loop``: it hears everybody, and does all that is quick.
+"""The event loop, on the thread ``raft-loop``: serves all sockets and does all quick work.
 
-One ``epoll`` waits for the sockets of all peers and clients at once, or ``raft/transport/poll.py`` where there is
-none. Each turn has two parts:
+One ``epoll`` waits for the sockets of all peers and clients, or ``raft/transport/poll.py`` where
+there is none. Each iteration has two phases:
 
-1. What has arrived is taken in: whoever has registered a socket gets a call.
-2. ``on_turn`` does what that has made due (``Driver.turn`` in ``raft/driver/driver.py``).
+1. The callback of each ready socket runs.
+2. ``on_iteration`` does the work that this made due (``Driver.run_iteration`` in
+``raft/driver/driver.py``).
 
-Threads that hand work to each other cost more than the work. So the others only
-change the core, under its lock, and call ``wake``.
+Handing work between threads costs more than the work. So other threads only change the core, under
+its lock, and call ``wake``.
 
-Rule: nothing here waits for a disk, a peer or a client. What may take long gets another thread. Now
-and then one can't know: a short entry of the log may take seconds to apply. So the thread lends the
-loop meanwhile (``lend``). If that lasts, ``relieve`` starts another thread, which goes on in its place.
+Rule: nothing here blocks on a disk, a peer or a client. Slow work gets another thread. Sometimes
+that can't be known in advance: a short log entry may take seconds to apply. So the thread marks
+such sections (``enter_blocking``). If one lasts, ``replace_if_blocked`` starts another thread,
+which takes over the loop.
 """
 
 from __future__ import annotations
@@ -29,18 +31,18 @@ from raft.transport.poll import READS, Poll, open_alarm
 from raft.util.fatal import Guard
 from raft.util.libc import IS_LINUX
 
-EVENTS_MAX: Final = 256  # that one turn takes in
+EVENTS_MAX: Final = 256  # handled in one iteration
 LENT_S_MAX: Final = 0.05
 _RING: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
 
 
 class Loop:
-    """``start`` it, then ``register`` sockets from any thread."""
+    """An epoll event loop. ``start`` it, then ``register`` sockets from any thread."""
 
     def __init__(self, on_fatal: Callable[[BaseException], None]) -> None:
-        """``on_fatal`` gets what a callback or ``on_turn`` raised, just before the thread dies of it."""
-        # The second part of a turn. Returns after how many seconds the next turn is due at the latest,
-        # or None if it can wait for an event.
+        """``on_fatal`` gets any exception from a callback, just before it kills the thread."""
+        # The second phase of an iteration. Returns the most seconds until the next one, or None to
+        # wait for an event.
         self.on_turn: Callable[[], float | None] = _nothing_due
         self._on_fatal = on_fatal
         self._alarm, self._bell = open_alarm()
@@ -51,27 +53,27 @@ class Loop:
         self._taking_in = threading.RLock()
         self._callbacks: dict[int, Callable[[], None]] = {}
         self._clients: set[int] = set()
-        # ``wake`` writes _is_due, then reads _sleeps; the loop writes _sleeps, then reads _is_due. So
-        # at least one of the two sees what the other did, without a lock.
+        # ``wake`` writes _is_due, then reads _is_sleeping; the loop writes _is_sleeping, then reads
+        # _is_due. So at least one of the two sees what the other did, without a lock.
         self._is_due = True
         self._sleeps = False
-        # Held while the alarm is rung or closed: a closed file's number may belong to another by then.
+        # Held while the wakeup fd is written or closed: a closed fd's number may be reused.
         self._ringing = threading.Lock()
         self._is_closing = self._is_closed = False
         self._lending = threading.Lock()  # guards the next two
-        self._lent_s: float | None = None  # since when
+        self._lent_s: float | None = None
         self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
 
     # ---- Any thread ----------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to turn."""
+        """Start the loop's thread."""
         self._thread.start()
 
     def wake(self) -> None:
-        """Something is due: let a turn see to it. Takes a system call only if the loop sleeps.
+        """Request an iteration. Makes a system call only if the loop is sleeping.
 
-        In the loop itself this does nothing: the present turn sees to it.
+        On the loop's own thread this does nothing: the current iteration does the work.
         """
         if threading.get_ident() == self._thread.ident:
             return
@@ -86,7 +88,7 @@ class Loop:
                 os.write(self._bell, _RING)
 
     def turn_again(self) -> None:
-        """Something is due that a turn under way may have gone past: let a whole one follow."""
+        """Request a full further iteration, even from the loop's own thread."""
         self._is_due = True
         self.wake()
 
@@ -100,7 +102,7 @@ class Loop:
     ) -> None:
         """Call ``callback`` whenever this socket has something to read, until ``unregister``.
 
-        With ENDS for ``events``, only at the end of what comes.
+        With HANGUP for ``events``, only when the other side stops sending.
         """
         with self._taking_in:
             if self._is_closed:
@@ -113,7 +115,7 @@ class Loop:
             self._epoll.register(fd, events)
 
     def unregister(self, fd: int) -> bool:
-        """Make no more calls for this socket. Do this before it is closed. False: it was not registered."""
+        """Stop watching this socket; call it before closing. False if it was not registered."""
         with self._taking_in:
             if self._callbacks.pop(fd, None) is None:
                 return False
@@ -123,7 +125,7 @@ class Loop:
 
     @property
     def thread_id(self) -> int | None:
-        """The system's number of the thread that turns; None before the start."""
+        """The native id of the loop's thread; None before the start."""
         return self._thread.native_id
 
     @property
@@ -132,7 +134,7 @@ class Loop:
         return bool(self._clients)
 
     def relieve(self) -> None:
-        """If the loop has been lent for long, let another thread go on. Called again and again."""
+        """Start a new loop thread if the current one has been blocked too long. Called periodically."""
         with self._lending:
             if self._lent_s is None or time.monotonic() < self._lent_s + LENT_S_MAX:
                 return
@@ -142,7 +144,7 @@ class Loop:
                 self._thread, self._lent_s = thread, None
 
     def close(self, timeout_s: float = 2.0) -> None:
-        """End after one more turn, and wait for that."""
+        """Stop after one more iteration, and wait for that."""
         self._is_closing = True
         self.wake()
         if self._thread.ident is not None and self._thread is not threading.current_thread():
@@ -154,7 +156,7 @@ class Loop:
         with self._taking_in, self._ringing:
             if not self._is_closed:
                 for callback in [*self._callbacks.values()]:
-                    callback()  # whose connection has been ended may not have heard of it yet
+                    callback()  # its connection may have been shut down without it noticing yet
                 self.on_turn()
                 self._callbacks.clear()
                 self._is_closed = True
@@ -180,13 +182,13 @@ class Loop:
                     return
 
     def lend(self) -> float:
-        """Within a turn: from now on this thread may be held up. The result is for ``take_back``."""
+        """Mark the start of work that may block the loop. Pass the result to ``exit_blocking``."""
         with self._lending:
             self._lent_s = lent_s = time.monotonic()
             return lent_s
 
     def take_back(self, lent_s: float) -> bool:
-        """It is held up no more. False: another thread has the loop by now, so leave the turn at once."""
+        """Mark its end. False if another thread has taken over: then leave the iteration at once."""
         with self._lending:
             if self._lent_s != lent_s:
                 return False
@@ -194,7 +196,7 @@ class Loop:
             return True
 
     def look(self) -> None:
-        """Within a turn: take in what has arrived since it began."""
+        """Within an iteration: handle the sockets that have become ready, without blocking."""
         if not self._is_closed:
             self._take_in(self._epoll.poll(0, EVENTS_MAX))
 
@@ -212,9 +214,9 @@ def _nothing_due() -> None:
 
 
 def soonest(*times_s: float | None) -> float | None:
-    """After how many seconds the first of several things is due; None: nothing is."""
+    """The smallest of several timeouts, ignoring None; None if all are."""
     first_s = None
-    for each in times_s:  # twice in each turn, and ``min`` takes five times as long
+    for each in times_s:  # runs twice in each iteration, and ``min`` takes five times as long
         if each is not None and (first_s is None or each < first_s):
             first_s = each
     return first_s

@@ -1,4 +1,4 @@
-"""Messages between peers as frames of bytes.
+"""Encodes and decodes peer messages as binary frames.
 
 Rule 1: every frame has a length, a format version, a checksum, and the ids of the cluster, the
 sender and the receiver. So a message is never changed on its way, and never believed by another
@@ -55,11 +55,11 @@ from raft.core.messages import (
 from raft.core.version import UNTOLD_PROTOCOL_MAX
 
 FORMAT_VERSION: Final = 3
-FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + (1 << 20)  # the largest entry, and what stands around it
-ANSWER_BYTES_MAX: Final = 256 << 10  # to a question of another node
-HANDSHAKE_BYTES_MAX: Final = 1024  # a caller that has not said its name gets no more memory
+FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + (1 << 20)  # the largest entry, plus framing
+ANSWER_BYTES_MAX: Final = 256 << 10  # of an admin request or reply
+HANDSHAKE_BYTES_MAX: Final = 1024  # an unidentified caller gets no more memory
 TEXT_BYTES_MAX: Final = 900  # of a name or a reason in a handshake
-# A server that takes over a term has to be able to count on from it.
+# Leaves headroom, so that a server which adopts a term can still increment it.
 TERM_MAX: Final = 1 << 62
 PREFIX_BYTES: Final = 4  # each frame begins with its length
 
@@ -71,7 +71,7 @@ class FrameError(Exception):
 class FrameType(IntEnum):
     """The meaning of a frame's body. The number is the byte on the wire.
 
-    ``BROUGHT_BY`` in ``raft/core/messages.py`` says which programs know it.
+    ``MESSAGES_BY_PROTOCOL`` in ``raft/core/messages.py`` says which versions support it.
     """
 
     HELLO = 1
@@ -100,7 +100,7 @@ class FrameType(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class _Greeting:
-    """The fields of both handshake frames: who speaks, whom it means, and which process it is."""
+    """The fields of both handshake frames: cluster, sender, receiver and the sender's process."""
 
     cluster_id: str
     sender: MemberId
@@ -109,13 +109,13 @@ class _Greeting:
 
     @property
     def ids(self) -> tuple[str, MemberId, MemberId]:
-        """As they stand in the header of every frame."""
+        """The cluster, sender and receiver ids, as in every frame header."""
         return self.cluster_id, self.sender, self.to
 
 
 @dataclass(frozen=True, slots=True)
 class Hello(_Greeting):
-    """The first frame each way."""
+    """The handshake frame that each side sends first."""
 
     lease_reads: bool  # leases only work if all members use them
     node_id: str
@@ -126,7 +126,7 @@ class Hello(_Greeting):
     # See raft/transport/peer_auth.py. Both are in hexadecimal.
     number: str = ""
     proof: str = ""
-    is_proved: bool = False  # not sent: whoever has received this has checked it
+    is_proved: bool = False  # not sent: set by the receiver after checking the proof
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,10 +144,10 @@ _TLS_RECORDS = (0x1503, 0x1603)  # how an alert and a handshake of TLS begin; lo
 _FRAME_BYTES_MIN = _HEADER.size + _CHECKSUM.size
 _IDS = slice(6, _HEADER.size)  # where the three ids stand in a frame
 
-# boot_id, lease_reads, peer_port, length of host. Then host, node_id, a NUL, and the program's
-# level and version, the number, the proof and the protocol, with blanks between them. The first program
-# sends no NUL, and takes everything after the host for the name. Others before protocol 7 end with the
-# proof, and skip what follows it.
+# boot_id, lease_reads, peer_port, length of host. Then host, node_id, a NUL, and the level,
+# version, nonce, proof and protocol, separated by spaces. Version 0.1.0 sends no NUL, and takes
+# everything after the host for the name. Others before protocol 7 end with the proof, and skip what
+# follows it.
 _HELLO = struct.Struct(">8s?HB")
 _REFUSED = struct.Struct(">8s")  # boot_id; reason follows
 _APPEND_ENTRIES = struct.Struct(">QQQQQ")  # all its numbers; encode_entries() follows
@@ -156,7 +156,7 @@ _SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # all but the data, which follows
 _chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
 _PAYLOAD_PIECE = struct.Struct(f">Q{DIGEST_BYTES}sQQ")  # all but the data, which follows
 _NOTICE = struct.Struct(">Q")  # the term; the data follows
-# Term, boot, stream, number, basis, how many commands there are. The length of each and the commands follow.
+# Term, boot, stream, number, ACL index, count of commands. Their lengths and the commands follow.
 _PROPOSAL = struct.Struct(">QQQQQI")
 _IS_PART: Final = 1 << 31  # added to such a length
 _piece_numbers = attrgetter("term", "digest", "size_bytes", "offset")
@@ -174,12 +174,12 @@ class _FixedBody(NamedTuple):
 def _append_reply(fields: Iterable[object]) -> AppendReply:
     *others, room = fields
     assert isinstance(room, int)
-    # Room() is slow, so the usual 0 goes without it.
+    # DiskSpace() is slow, so the usual 0 goes without it.
     return AppendReply._make((*others, Room(room) if room else Room.PLENTY))
 
 
 def _with(kind: type[IntEnum], message: type[Message]) -> Callable[[Iterable[object]], Message]:
-    """How to make this message, whose last number is one of ``kind``."""
+    """A constructor for ``message`` that converts its last field to the enum ``kind``."""
 
     def make(fields: Iterable[object]) -> Message:
         *others, number = fields
@@ -303,9 +303,9 @@ class FrameDecoder:
             self._data = data
 
     def take(self) -> Iterator[Message]:
-        """All messages that are complete by now.
+        """Yield all messages that are complete so far.
 
-        Raises FrameError at the first bad frame, after it has given the messages before it.
+        Raises FrameError at the first bad frame, after yielding the messages before it.
         """
         if self._partial:
             if len(self._partial) < self._bytes_needed:
@@ -334,11 +334,11 @@ class FrameDecoder:
 
     @property
     def has_partial(self) -> bool:
-        """Whether a frame has begun to arrive. Ask this after ``take`` has given everything."""
+        """Whether a frame is partly received. Valid once ``messages`` is exhausted."""
         return bool(self._partial)
 
     def _decode(self, frame: bytes, frame_type: int) -> Message | None:
-        """The message; None for a type that only newer programs know, which is skipped."""
+        """Decode a frame; None for a type that only newer versions know, which is skipped."""
         if frame[_IDS] != self._raw_ids:
             raise FrameError(self._wrong_id(frame))
         _, sender, to = self._ids
@@ -439,19 +439,19 @@ def encode_handshake(message: Hello | Refused) -> bytes:
 
 
 def encode_text(frame_type: FrameType, ids: tuple[str, MemberId, MemberId], text: bytes) -> bytes:
-    """A question or an answer between nodes that are no peers yet."""
+    """Encode an admin request or reply as one frame."""
     return _seal(frame_type, ids, text)
 
 
 def text_bytes_after(prefix: bytes) -> int:
-    """How many bytes follow the first PREFIX_BYTES of a question or an answer. Raises FrameError."""
+    """The bytes that follow the first PREFIX_BYTES of an admin frame. Raises FrameError."""
     (length,) = _LENGTH.unpack(prefix)
     _check_length(length, ANSWER_BYTES_MAX)
     return int(length)
 
 
 def decode_text(frame_type: FrameType, data: bytes) -> bytes:
-    """The inverse of ``encode_text``. Raises FrameError."""
+    """The inverse of ``encode_admin_frame``. Raises FrameError."""
     frame = data[: -_CHECKSUM.size]
     found = _check_frame(frame, *_CHECKSUM.unpack(data[-_CHECKSUM.size :]))
     if found != frame_type:
@@ -491,9 +491,9 @@ def decode_handshake(data: bytes) -> Hello | Refused:
 
 
 def _program(text: bytes) -> tuple[Program, str, str]:
-    """The program that a Hello names, its number and its proof.
+    """Parse the version, nonce and proof of a Hello.
 
-    If it names no program, or something odd, it is the first.
+    A missing or malformed version means FIRST_VERSION.
     """
     level, version, number, proof, protocol = (*_printable(text).split(" "), *[""] * 4)[:5]
     if not _is_number(level):
@@ -507,5 +507,5 @@ def _is_number(word: str) -> bool:
 
 
 def _printable(text: bytes) -> str:
-    """Text from a stranger, made safe for a log line and a thread's name."""
+    """Untrusted text, made safe for a log line and a thread's name."""
     return "".join(c if c.isprintable() else "?" for c in text.decode(errors="replace"))

@@ -1,8 +1,8 @@
-"""The first frame each way on a connection between peers.
+"""Receives the handshake and admin frames of a peer connection.
 
-Whoever dials says which cluster it belongs to, who it is and whom it means (``Hello``). The other
-side answers with a Hello of its own, or with the reason why it does not talk to this caller
-(``Refused``). Hello and Refused as bytes are in ``raft/transport/frames.py``.
+The side that dials names its cluster, itself and the intended receiver (``Hello``). The other side
+replies with its own Hello, or with the reason why it rejects the caller (``Refused``).
+``raft/transport/frames.py`` encodes both.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from raft.transport.frames import (
 )
 
 CONNECT_TIMEOUT_S: Final = 1.0
-NO_CLUSTER: Final = "0" * 16  # stands for the cluster in a Hello that only asks who listens
+NO_CLUSTER: Final = "0" * 16  # the cluster id in the Hello of a probe or an admin request
 
 
 def receive_handshake(sock: socket.socket, timeout_s: float) -> Hello | Refused:
-    """The first frame on a connection. Raises FrameError, or OSError (also when it is late)."""
+    """Read the first frame of a connection. Raises FrameError, or OSError (also on timeout)."""
     deadline_s = time.monotonic() + timeout_s
     prefix = _receive_exactly(sock, PREFIX_BYTES, deadline_s)
     rest_bytes = handshake_bytes_after(prefix)
@@ -48,7 +48,7 @@ def _receive_exactly(sock: socket.socket, count: int, deadline_s: float) -> byte
 
 
 def receive_text(sock: socket.socket, frame_type: FrameType, timeout_s: float) -> bytes:
-    """A question or an answer. Raises FrameError, or OSError (also when it is late)."""
+    """Read an admin request or reply. Raises FrameError, or OSError (also on timeout)."""
     deadline_s = time.monotonic() + timeout_s
     prefix = _receive_exactly(sock, PREFIX_BYTES, deadline_s)
     rest = _receive_exactly(sock, text_bytes_after(prefix), deadline_s)

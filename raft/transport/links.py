@@ -1,21 +1,24 @@
-"""Links: how messages reach the peers.
+"""Outbound peer connections (links), which carry this server's messages to its peers.
 
 Rule 1: a link carries messages one way, over the connection that this server dialled. A peer's
-messages come over the connection that the peer dialled (``raft/transport/listener.py``). So no thread ever
+messages come over the connection that the peer dialled (``raft/transport/listener.py``). So no
+thread ever
 has to read from a connection while it writes to it.
-Rule 2: a link may lose, delay or reorder messages. It never changes one (``raft/transport/frames.py``).
+Rule 2: a link may lose, delay or reorder messages. It never changes one
+(``raft/transport/frames.py``).
 Rule 3: silence is no evidence of death. A peer's process counts as dead only if, after its link
 broke, its port refuses connections or another process answers there. Time-outs are the core's
 business.
-Rule 4: that may be wrong, because a firewall refuses too. It is good enough to begin an election, or to
-choose whom to ask. What must not be done while the process lives needs ``PeerLinks.runs``.
-Rule 5: a message that a peer's program can't read never leaves for it, whatever part of this program wants
-to send one (``BROUGHT_BY`` in ``raft/core/messages.py``). The first program ends a connection on which it finds
-such a message, and so the next one.
+Rule 4: that may be wrong, because a firewall refuses too. It is good enough to start an election,
+or to choose whom to ask. Anything that is unsafe while the process lives needs
+``PeerLinks.is_process_running``.
+Rule 5: a peer is never sent a message that its version can't decode, whichever component tries
+(``MESSAGES_BY_PROTOCOL`` in ``raft/core/messages.py``). Version 0.1.0 closes every connection on
+which it finds such a message.
 
-Each link has a thread, ``raft-peer-<node>``, which dials, shakes hands, and sends whatever takes
-waiting. But a thread that posts a message also sends it, if it can at once: to wake the link's thread
-would cost more.
+Each link has a thread, ``raft-peer-<node>``, which dials, does the handshake, and sends whatever
+would block. But a thread that posts a message also sends it if that does not block: waking the
+link's thread would cost more.
 
 The callbacks of a link come from its thread.
 """
@@ -50,15 +53,15 @@ from raft.util.fatal import Guard
 
 log = logging.getLogger(__name__)
 
-REFUSED: Final = "refused by the peer: "  # begins such a ``last_error``
+REFUSED: Final = "refused by the peer: "  # of ``last_error``, if the peer refused the handshake
 QUEUE_MESSAGES_MAX: Final = 256
-NOTICES_BYTES_MAX: Final = 16 << 20  # that wait for a slow peer; more are lost
+NOTICES_BYTES_MAX: Final = 16 << 20  # queued for a slow peer; more are dropped
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 1.0
 
 
 class _LinkBrokenError(Exception):
-    """The connection of a link is of no more use; the text says why."""
+    """The link's connection is unusable; the message says why."""
 
 
 class _Connection:
@@ -71,11 +74,13 @@ class _Connection:
         self._rest = memoryview(b"")  # of a frame that was sent in part: it must go first
 
     def try_send(self, frame: bytes) -> bool:
-        """Send it without waiting. False: some of it is left, which ``send_rest`` has to send."""
+        """Send without blocking. False if some is left, which ``flush`` must send."""
         assert not self._rest
         try:
             sent = send_without_waiting(self.sock, frame)
-        except OSError:  # no room; or the connection is broken, which ``send_rest`` will find too
+        except (
+            OSError
+        ):  # the buffer is full, or the connection is broken, which ``flush`` will find too
             sent = 0
         if sent < len(frame):
             self._rest = memoryview(frame)[sent:]
@@ -87,7 +92,7 @@ class _Connection:
         return bool(self._rest)
 
     def send_rest(self) -> None:
-        """Wait until it is sent. Raises _LinkBrokenError, also if the peer reads nothing for stall_s."""
+        """Block until all is sent. Raises _LinkBrokenError, also if the peer stalls for stall_s."""
         writable = select.poll()
         writable.register(self.sock, select.POLLOUT)
         while self._rest:
@@ -104,7 +109,7 @@ class _Connection:
 
 
 class PeerLink:
-    """Dials one peer, for ever, and sends it what is posted."""
+    """The outbound connection to one peer: redials forever, and sends queued messages."""
 
     def __init__(
         self,
@@ -143,14 +148,16 @@ class PeerLink:
         self._send_timeout_s = send_timeout_s
 
         self._loop = loop  # notices the end of the connection
-        self._trouble = ""  # why the connection is of no more use
+        self._trouble = ""  # why the connection is unusable
         self._wakeup = threading.Event()  # the thread has something to do
-        # Messages that were posted. A full queue drops its oldest: Raft bears loss.
+        # Posted messages. A full queue drops its oldest: Raft tolerates loss.
         self._queue: deque[Message] = deque(maxlen=QUEUE_MESSAGES_MAX)
         self._noting = threading.Lock()  # guards the next two
         self._notices: deque[Notice] = deque()
         self._notices_bytes = 0
-        self.gaps_count = 0  # how often the peer may have missed notices; any thread may read it
+        self.gaps_count = (
+            0  # how often the peer may have missed app messages; any thread may read it
+        )
         self._connection: _Connection | None = None  # while the link is up
         # Held by the one thread that takes frames and sends them, so that they leave in order, and
         # to begin or end a connection.
@@ -160,7 +167,7 @@ class PeerLink:
         self._due = False
         self._last_error = ""
         self._kicked = False
-        # Guards _closing and _sock, so that ``end`` cuts the socket that is in use.
+        # Guards _closing and _sock, so that ``stop`` shuts down the socket that is in use.
         self._lock = threading.Lock()
         self._closing = False
         self._sock: socket.socket | None = None
@@ -189,7 +196,7 @@ class PeerLink:
 
     @property
     def has_begun(self) -> bool:
-        """Whether ``start`` has found a thread."""
+        """Whether the link's thread has been started."""
         return self._thread.ident is not None
 
     @property
@@ -203,17 +210,17 @@ class PeerLink:
         return self._last_error
 
     def post(self, message: Message) -> None:
-        """Send this now or soon. A link that is down drops it."""
+        """Queue ``message`` and send it. A link that is down drops it."""
         self.put(message)
         self.send()
 
     def put(self, message: Message) -> None:
-        """Queue this: it leaves with the next ``send``. Takes no lock."""
+        """Queue ``message`` for the next ``send``. Takes no lock."""
         if self._connection is not None and self.program.knows(message):
             self._queue.append(message)
 
     def tell(self, notice: Notice) -> None:
-        """Send this after the notices before it.
+        """Send an app message, after the earlier ones.
 
         It is dropped if the link is down, or the peer too slow or too old.
         """
@@ -230,7 +237,7 @@ class PeerLink:
         self.send()
 
     def send(self) -> None:
-        """Send what has gathered, as far as that takes no waiting. The link's own thread does the rest."""
+        """Send the queued messages without blocking. The link's own thread sends the rest."""
         self._due = True
         while self._due and self._connection is not None:
             # If another thread is sending, it looks at _due once more after it lets go of the lock.
@@ -256,7 +263,7 @@ class PeerLink:
         return True
 
     def kick(self) -> None:
-        """Dial now, without the rest of the pause: the peer was heard of."""
+        """Skip the rest of the backoff, because the peer is known to be up."""
         if self._connection is None:
             self._kicked = True
             self._wakeup.set()
@@ -270,7 +277,7 @@ class PeerLink:
         self.kick()
 
     def end(self) -> None:
-        """Break the link and let its thread end, without waiting for that."""
+        """Break the link and make its thread exit, without waiting for that."""
         with self._lock:
             self._closing = True
             if self._sock is not None:
@@ -278,12 +285,12 @@ class PeerLink:
         self._wakeup.set()
 
     def close(self, timeout_s: float = 2.0) -> None:
-        """``end``, and wait. Not from a callback, nor with a lock that a callback takes."""
+        """``stop``, and join the thread. Not from a callback, nor with a lock that a callback takes."""
         self.end()
         if self.has_begun and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
         if self._thread.is_alive():
-            log.warning("peer link does not end node=%s", self.peer.node_id)
+            log.warning("peer link thread did not exit node=%s", self.peer.node_id)
 
     # ---- Thread raft-peer-<node> ----
 
@@ -343,7 +350,7 @@ class PeerLink:
             sock.close()
 
     def _judge(self, boot_id: str) -> None:
-        """Conclude whether the peer's process died, from the process that answers now ("": none).
+        """Report the peer's death if its port now has another process's ``boot_id`` ("": none).
 
         A dying process may accept one more connection before its port closes, and then say nothing.
         So this waits for the first attempt after the break that tells anything.
@@ -400,7 +407,7 @@ class PeerLink:
             self._connection = self._sock = None
             connection.sock.close()
         self._fate_unknown = True
-        # Look at once what became of the peer. But pause if that happened just before: the peer may
+        # Redial at once to learn the peer's fate. But back off if that just happened: the peer may
         # accept every connection and then break it.
         now_s = time.monotonic()
         if now_s - self._redialled_s >= BACKOFF_S_MAX:
@@ -410,7 +417,7 @@ class PeerLink:
             self._pause()
 
     def _end_use(self) -> None:
-        """The peer has nothing to say on this connection, so it must have ended. Thread raft-loop."""
+        """On raft-loop: the peer never sends here, so a readable socket means a broken link."""
         connection = self._connection
         if connection is not None and (trouble := _why_readable(connection.sock)):
             self._loop.unregister(connection.sock.fileno())
@@ -438,7 +445,7 @@ def backoff_s(failures: int) -> float:
 
 
 def _why_readable(sock: socket.socket) -> str:
-    """Why there is an event on a connection over which the peer has nothing to say; "" if there is none."""
+    """Why a send-only connection is readable; "" for a spurious event."""
     try:
         return "the peer sent what it must not" if sock.recv(1) else "the peer closed it"
     except BlockingIOError:
@@ -451,7 +458,7 @@ def _why_readable(sock: socket.socket) -> str:
 
 
 class PeerLinks(dict[MemberId, PeerLink]):
-    """The links by their peers' ids, and what is known of the peers' processes.
+    """The links by peer id, and what is known about the peers' processes.
 
     It has no lock of its own: the caller's guards it. Some methods return a call that changes a
     link; make that call after letting go of the lock.
@@ -464,11 +471,11 @@ class PeerLinks(dict[MemberId, PeerLink]):
             MemberId, str
         ] = {}  # peers with a connection to us, and their boot ids
         self.dead: set[MemberId] = set()  # peers whose port refuses, or is another process's
-        self.programs: dict[MemberId, Program] = {}  # what each ran when it was last heard of
+        self.programs: dict[MemberId, Program] = {}  # each peer's last known version
         self._due: list[PeerLink] = []
 
     def is_alive(self, member_id: MemberId, *, but_for: str) -> bool:
-        """Whether a connection shows that this peer runs, as another process than ``but_for``.
+        """Whether a connection shows that this peer runs, as a process other than ``except_boot_id``.
 
         A connection from a machine that has lost power may still look open, although the peer's
         port has shown by now that the process is gone.
@@ -481,7 +488,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
         return boot_id != but_for
 
     def program_of(self, member_id: MemberId) -> Program:
-        """The program that this peer ran when it was last heard of."""
+        """The last known version of this peer."""
         return self.programs.get(member_id, FIRST_PROGRAM)
 
     def is_gone(self, member_id: MemberId) -> bool:
@@ -491,13 +498,13 @@ class PeerLinks(dict[MemberId, PeerLink]):
     def runs(self, member_id: MemberId, boot_id: str) -> bool | None:
         """Whether this process of a peer still runs; None if that can't be known.
 
-        Only another process of this peer shows that it has ended. A port that refuses does not.
+        Only another process of this peer shows that it has exited. A port that refuses does not.
         """
         connected = self.connected.get(member_id)
         return None if connected is None else connected == boot_id
 
     def to(self, peer: Member) -> Callable[[], None]:
-        """A peer was heard of at this address; returns the call that makes its link go there."""
+        """Create or update the link to ``peer``. Returns the call that makes it dial."""
         link = self.get(peer.member_id)
         if link is None:
             link = self[peer.member_id] = self._make(peer)
@@ -507,7 +514,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
         return partial(link.redirect, peer)
 
     def put(self, messages: Iterable[Message]) -> None:
-        """Queue these. One without a link is lost."""
+        """Queue each message on its link. One without a link is dropped."""
         for message in messages:
             if (link := self.get(message.to)) is not None:
                 link.put(message)
@@ -521,7 +528,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
     def end_others(
         self, membership: Membership, needed: Collection[MemberId | None]
     ) -> list[Callable[[], None]]:
-        """Drop the links to all but members and ``needed``; returns the calls that end them."""
+        """Drop the links to all but members and ``needed``. Returns the calls that stop them."""
         if len(self) < len(membership.members):
             return []  # the usual case: a link to each other member
         others = [i for i in self if i not in needed and membership.get(i) is None]

@@ -1,12 +1,11 @@
-"""The peer port.
+"""The peer port: accepts, authenticates and reads inbound peer connections.
 
 Rule 1: bytes that are not a whole, valid frame close their connection, and do no other harm.
-Rule 2: a caller that has not said its name costs little: few such connections, little memory, and a
-time limit.
+Rule 2: an unidentified caller costs little: few such connections, little memory, and a timeout.
 
-Threads: ``accept-peers``; ``greet-peer`` for each connection, until its caller has said its name; then
-``raft-loop``, which reads for all, and calls the handler. The other end of each connection is a
-PeerLink (``raft/transport/links.py``).
+Threads: ``accept-peers``; ``greet-peer`` for each connection, during its handshake; then
+``raft-loop``, which reads all connections and calls the handler. The other end of each connection
+is a PeerLink (``raft/transport/links.py``).
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from raft.util.fatal import Guard
 log = logging.getLogger(__name__)
 
 RECEIVE_BYTES: Final = 256 << 10
-UNIDENTIFIED_MAX: Final = 64  # connections whose callers have not said their names yet
+UNIDENTIFIED_MAX: Final = 64  # connections that have not completed the handshake
 # Connections whose callers have introduced themselves: more than any sensible cluster has members.
 SENDERS_MAX: Final = 64
 ACCEPT_PAUSE_S: Final = 1.0
@@ -51,28 +50,28 @@ NUMBER: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # or an id
 
 
 class PeerHandler(Protocol):
-    """Hears the peers, mostly on the thread ``raft-loop``."""
+    """Receives the listener's events and messages, mostly on the thread ``raft-loop``."""
 
     @property
     def identity(self) -> Identity:
         """The ids of this server."""
 
     def on_connected(self, hello: Hello) -> None:
-        """A peer has dialled. It may dial anew without an ``on_disconnected`` between."""
+        """A peer has connected. It may reconnect without an ``on_disconnected`` in between."""
 
     def on_disconnected(self, member_id: MemberId) -> None:
         """The last connection from a peer is gone."""
 
     def on_messages(self, messages: Sequence[Message]) -> None:
-        """All messages that one look at a peer's socket has brought."""
+        """Handle all messages from one read of a peer's socket."""
 
     def on_bytes(self, member_id: MemberId) -> None:
-        """A look at this peer's socket has brought some of a message, and no whole one."""
+        """A read of this peer's socket brought part of a message, and no complete one."""
 
 
 @dataclass(eq=False, slots=True)
 class _Inbound:
-    """A connection that a peer has dialled, or anybody else."""
+    """A connection to the peer port, from a peer or anybody else."""
 
     sock: socket.socket
     host: str
@@ -84,7 +83,7 @@ class _Inbound:
 
 
 class PeerListener:
-    """Listens for peers from its creation on, and talks to them after ``start``."""
+    """The peer port. It is bound on creation, and serves peers after ``start``."""
 
     def __init__(
         self,
@@ -100,8 +99,8 @@ class PeerListener:
     ) -> None:
         """Binds the address at once, so that a port in use is noticed early. Raises AddressError.
 
-        Callers then wait for ``introduce`` or ``start``. ``on_fatal`` gets what the handler raised,
-        just before the thread dies of it.
+        Callers then wait for ``start_accepting`` or ``start``. ``on_fatal`` gets any exception from
+        the handler, just before it kills the thread.
         """
         self.trust = trust or Trust()
         self._listening = self.trust.transport.listen(host, port)
@@ -110,12 +109,12 @@ class PeerListener:
         self._program = program
         self._on_fatal = on_fatal
         self._handshake_timeout_s = handshake_timeout_s
-        self.loop = Loop(on_fatal)  # reads for all peers, and for whom the handler wants
+        self.loop = Loop(on_fatal)  # reads all peer sockets, and any that the handler registers
         self._receiver = Receiver(RECEIVE_BYTES)  # used by ``loop`` alone
         self._acceptor: threading.Thread | None = None
         self._me = Identity("", "", "")  # these two are set before the acceptor starts
         self._on_invited: Callable[[str], None] | None = None
-        # Answers a question of a node that has proved to belong to the cluster, or to be let in.
+        # Serves the admin request of an authenticated node.
         self.on_question: Callable[[bytes], bytes] = _no_answer
         self._handler: PeerHandler | None = None  # set before _started
         self._started = threading.Event()  # or closed
@@ -123,8 +122,8 @@ class PeerListener:
         # this in order. Lock order: that of the loop > _reporting > _lock, and > whatever the handler
         # takes.
         self._reporting = threading.Lock()
-        # Guards the following fields. Also held to close a socket, so that ``cut`` never meets a
-        # closed one.
+        # Guards the following fields. Also held to close a socket, so that ``shutdown_socket``
+        # never meets a closed one.
         self._lock = threading.Lock()
         self._closing = False
         self._connections: set[_Inbound] = set()
@@ -141,10 +140,10 @@ class PeerListener:
         return host, port
 
     def introduce(self, me: Identity, on_invited: Callable[[str], None] | None = None) -> None:
-        """Begin to answer callers that ask who listens here; peers go on waiting for ``start``.
+        """Start answering probes and admin requests; peers keep waiting for ``start``.
 
-        A cluster asks this before it lets a new node in. Its leader then dials the node: so
-        ``on_invited`` is called with the id of its cluster, and may call ``start``.
+        A cluster probes a new node before adding it. Its leader then dials the node: ``on_invited``
+        is called with the id of its cluster, and may call ``start``.
         """
         self._me = me
         self._on_invited = on_invited
@@ -152,7 +151,7 @@ class PeerListener:
         self._acceptor.start()
 
     def start(self, handler: PeerHandler) -> None:
-        """Let peers in. The handler's cluster is founded or joined by now."""
+        """Start serving peers. The handler's cluster must be bootstrapped or joined."""
         assert handler.identity.cluster_id
         self._handler = handler
         self.loop.start()
@@ -179,7 +178,7 @@ class PeerListener:
         if self._acceptor is None or not self._acceptor.is_alive():
             self._listening.close()
         if left := [thread.name for thread in threads if thread.is_alive()]:
-            log.warning("threads do not end names=%s", ",".join(left))
+            log.warning("threads did not exit names=%s", ",".join(left))
         self.loop.close()
         for inbound in connections:
             inbound.sock.close()
@@ -208,8 +207,8 @@ class PeerListener:
                 if self._closing:
                     sock.close()
                     return
-                # Members say their names at once. So the caller that has waited longest is no
-                # member.
+                # Members identify themselves at once. So the caller that has waited longest is not
+                # a member.
                 if len(self._unidentified) >= UNIDENTIFIED_MAX:
                     oldest = next(iter(self._unidentified))
                     del self._unidentified[oldest]
@@ -222,7 +221,7 @@ class PeerListener:
             self._rest(error)
 
     def _rest(self, error: Exception) -> None:
-        """The system has run out of something. To try again at once would only keep it busy."""
+        """Back off after running out of a system resource: retrying at once would only spin."""
         if not self._closing:
             log.warning("cannot accept a peer: %s", error)
             time.sleep(ACCEPT_PAUSE_S)
@@ -247,7 +246,7 @@ class PeerListener:
                 )
 
     def _identify(self, inbound: _Inbound) -> Hello | None:
-        """The caller's Hello if it is accepted. None if not; the caller then knows why."""
+        """Do the handshake. Returns the caller's Hello if it is accepted as a peer, else None."""
         me, timeout_s = self._me, self._handshake_timeout_s
         try:
             configure(inbound.sock, timeout_s)
@@ -261,7 +260,7 @@ class PeerListener:
                 raise FrameError("a refusal instead of a Hello")
             if hello.cluster_id == NO_CLUSTER:
                 answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
-                # Who listens is asked of strangers too, and they could pass that handshake on to here.
+                # Unauthenticated nodes are probed too, and could relay that handshake to here.
                 if self.trust.answer(sock, hello, answer, timeout_s) and hello.to == NO_CLUSTER:
                     self._answer_question(sock, answer)
                 return None
@@ -284,10 +283,10 @@ class PeerListener:
         return hello
 
     def _take_invitation(self, inbound: _Inbound, hello: Hello) -> bool:
-        """If this node is new, answer the leader that dials it, and enter its cluster. False: it is not."""
+        """If this node is new, answer the leader that dials it and join its cluster; else False."""
         if self._on_invited is None or self._started.is_set():
             return False
-        # The proof comes first, or a stranger could take this node for good.
+        # Authenticate first, or anybody could claim this node permanently.
         answer = self._hello((hello.cluster_id, hello.to, hello.sender), self._me)
         inbound.is_proved = self.trust.answer(
             inbound.sock, hello, answer, self._handshake_timeout_s
@@ -308,7 +307,7 @@ class PeerListener:
         return Hello(*ids, self._boot_id, self._lease_reads, me.node_id, program=self._program)
 
     def _objection(self, hello: Hello, me: Identity) -> str | None:
-        """Why this caller is no peer of ours, and what to do about it; None if it is one."""
+        """Why this caller is not accepted as a peer, and what to do about it; None if it is."""
         mine = f"{me.node_id} is member {me.member_id} of cluster {me.cluster_id}"
         if hello.cluster_id != me.cluster_id:
             return f"{mine}, not of cluster {hello.cluster_id}; check the addresses of both"
@@ -322,7 +321,7 @@ class PeerListener:
         if not hello.number and self.trust.is_required():
             if hello.program.protocol < self._program.protocol:
                 return (
-                    f"{hello.node_id} runs program {hello.program.version}, which can't prove that it "
+                    f"{hello.node_id} runs version {hello.program.version}, which can't prove that it "
                     f"belongs here: start version {self._program.version}"
                 )
             return f"{hello.node_id} does not prove that it knows the cluster's secret{self.trust.hint}"
@@ -376,14 +375,14 @@ class PeerListener:
             self._take_in(inbound, data)
 
     def _take_in(self, inbound: _Inbound, data: bytes) -> bool:
-        """Give the handler what these bytes complete. False: they are no good, so the connection ends."""
+        """Decode ``data`` and pass on the messages. False if it is invalid and was disconnected."""
         hello, decoder, handler = inbound.hello, inbound.decoder, self._handler
         assert hello is not None
         assert handler is not None
         messages: list[Message] = []
         try:
             if not inbound.is_proved and self.trust.is_required():
-                raise FrameError("proofs are needed now")
+                raise FrameError("peer authentication is required now")
             decoder.feed(data)
             try:
                 messages.extend(decoder.take())
@@ -415,7 +414,7 @@ class PeerListener:
 
     def _log_change(self, who: str, text: str) -> None:
         """Log what is wrong with a caller, but only once while it tries again and again."""
-        what = NUMBER.sub("", text)  # a stranger could send other numbers each time
+        what = NUMBER.sub("", text)  # an attacker could send other numbers each time
         with self._lock:
             if self._closing or self._logged.get(who) == what:
                 return

@@ -1,18 +1,17 @@
-"""How nodes prove that they belong to one cluster.
+"""Peer authentication: mutual challenge-response with the cluster secret.
 
-They share a secret. Each side sends a number that it has just drawn, and gets back a hash of both
-numbers that only somebody who knows the secret can make. So the secret itself never travels, and an
-answer that somebody has heard is of no use another time:
+Each side sends a fresh nonce, and gets back an HMAC of both nonces (the *proof*) that only a holder
+of the secret can compute. So the secret never travels, and a recorded reply can't be replayed:
 
-    caller       Hello, its number
-    listener     Hello, its number, its proof
+    caller       Hello, its nonce
+    listener     Hello, its nonce, its proof
     caller       Hello, its proof
 
-With TLS all of this is encrypted, and both sides show a certificate first. A certificate alone does
-not make a node: clients may have one of the same authority.
+With TLS all of this is encrypted, and both sides present a certificate first. A certificate alone
+does not identify a node: clients may have one from the same authority.
 
-A node may know several secrets, while they are renewed: it proves the first, and believes all.
-The first program proves nothing. It is believed until ``is_required`` says otherwise.
+During rotation a node may know several secrets: it authenticates with the first, and accepts all.
+Version 0.1.0 can't authenticate. It is accepted until ``is_required`` says otherwise.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ def _never() -> bool:
 
 
 class Trust:
-    """What a node knows to prove, and what it asks of others. By default nothing."""
+    """A node's secrets and certificates, and what it requires of peers. By default, nothing."""
 
     def __init__(
         self,
@@ -57,7 +56,7 @@ class Trust:
         hint: str = "",
         transport: Transport = TCP,
     ) -> None:
-        """``hint`` tells people what to do about a secret that does not fit."""
+        """``hint`` is appended to the error for a wrong secret, and says what to do."""
         self._known_secrets = known_secrets
         self.is_required = is_required
         self._certificates = certificates
@@ -95,9 +94,10 @@ class Trust:
     def greet(
         self, sock: socket.socket, hello: Hello, timeout_s: float, *, must_prove: bool = False
     ) -> Hello | Refused:
-        """Say who calls, and return the answer. Raises OSError, FrameError or StrangerError.
+        """Send ``hello`` and authenticate. Returns the reply.
 
-        The answer's ``is_proved`` tells whether the listener knows our first secret.
+        Its ``is_authenticated`` tells whether the listener knows our first secret. Raises OSError,
+        FrameError or PeerAuthError.
         """
         known = self._known_secrets()
         hello = replace(hello, number=secrets.token_hex(NUMBER_BYTES) if known else "")
@@ -120,7 +120,7 @@ class Trust:
     # ---- The side that listens ----
 
     def accept(self, sock: socket.socket, timeout_s: float) -> socket.socket:
-        """The connection of a caller, encrypted if it has to be. Raises OSError or FrameError."""
+        """Wrap an accepted connection in TLS where configured. Raises OSError or FrameError."""
         if self._certificates is None:
             return sock
         sock.settimeout(timeout_s)
@@ -133,9 +133,9 @@ class Trust:
         raise FrameError("it does not speak TLS")
 
     def answer(self, sock: socket.socket, hello: Hello, answer: Hello, timeout_s: float) -> bool:
-        """Answer a caller; returns whether it has proved that it belongs to the cluster.
+        """Reply to a caller's Hello. Returns whether the caller has authenticated.
 
-        Raises OSError, FrameError or StrangerError.
+        Raises OSError, FrameError or PeerAuthError.
         """
         known = self._known_secrets()
         if not hello.number or not known:
@@ -155,11 +155,11 @@ class Trust:
 
 
 def _proof(secret: bytes, side: str, hello: Hello, answer: Hello) -> str:
-    """What only somebody who knows the secret can say, and only in this handshake."""
+    """The HMAC that shows knowledge of ``secret``, valid for this handshake and side only."""
     told = (side, hello.number, answer.number, *hello.ids, hello.boot_id, answer.boot_id)
     return hmac.digest(secret, " ".join(told).encode(), "sha256").hex()
 
 
 def _is_same(told: str, proof: str) -> bool:
-    """As bytes: ``compare_digest`` raises an error for a text that is not ASCII."""
+    """Compare in constant time, as bytes: ``compare_digest`` rejects non-ASCII text."""
     return hmac.compare_digest(told.encode(), proof.encode())

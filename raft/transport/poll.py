@@ -1,7 +1,7 @@
-"""``poll`` and a pipe, where the system has neither ``epoll`` nor ``eventfd``, as on macOS.
+"""A fallback for ``epoll`` and ``eventfd``, made of ``poll`` and a pipe, as on macOS.
 
-``raft/transport/event_loop.py`` takes what there is. With thousands of clients this is slower: each look names all
-sockets to the kernel again.
+``raft/transport/event_loop.py`` uses whichever exists. With thousands of clients this is slower:
+each call passes all sockets to the kernel again.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from typing import Final
 from raft.transport.sockets import sends_no_more
 from raft.util.libc import IS_LINUX
 
-# What to watch a socket for: something to read, or the end of what comes.
+# The events to watch a socket for: data to read, or the other side's end of sending.
 READS: Final = select.POLLIN  # which is EPOLLIN too
 ENDS: Final = select.EPOLLRDHUP if IS_LINUX else 0x2000
 
-END_LOOK_S: Final = 0.05  # how often it is looked for ends, which ``poll`` tells of on Linux only
+END_LOOK_S: Final = 0.05  # how often to check for hangups, which ``poll`` reports on Linux only
 
 
 def open_alarm() -> tuple[int, int]:
-    """Two files: as soon as eight bytes are written to the second, they can be read from the first."""
+    """A (read, write) pair of fds for waking the event loop: an eventfd, or a pipe."""
     if IS_LINUX:
         fd = os.eventfd(0, os.EFD_NONBLOCK)
         return fd, fd
@@ -34,10 +34,10 @@ def open_alarm() -> tuple[int, int]:
 
 
 class Poll:
-    """Those methods of ``select.epoll`` that the loop uses. One thread at a time may ``poll``."""
+    """The subset of ``select.epoll`` that the loop uses. One thread at a time may ``poll``."""
 
     def __init__(self, ring: Callable[[], None]) -> None:
-        """``ring`` has to end a call of ``poll`` that waits: that does not hear of new sockets."""
+        """``wake`` must interrupt a blocked ``poll``, which does not see new sockets."""
         self._ring = ring
         self._poll = select.poll()
         self._ends: set[int] = set()
@@ -63,7 +63,7 @@ class Poll:
         self._has_changed = True
 
     def poll(self, timeout_s: float | None, _events_max: int) -> list[tuple[int, int]]:
-        """What has happened within this time, or less if it is looked for ends."""
+        """Wait for events for up to ``timeout_s``; less while sockets are watched for hangups."""
         self._waits = True
         if self._ends:
             timeout_s = END_LOOK_S if timeout_s is None else min(timeout_s, END_LOOK_S)
@@ -76,7 +76,7 @@ class Poll:
         return events + [(fd, ENDS) for fd in self._ends.copy() if _has_ended(fd)]
 
     def close(self) -> None:
-        """As that of ``epoll``, which has a file to close."""
+        """Do nothing. Unlike ``epoll``, this has no file to close."""
 
 
 def _has_ended(fd: int) -> bool:

@@ -1,6 +1,6 @@
-"""Listens on addresses, notices dead connections, sends without waiting.
+"""Socket helpers: listening, dialling, detecting dead connections, and non-blocking I/O.
 
-Peers use these, and a program that serves clients can use them too. No thread belongs to this
+Peer connections use these, and so can an application that serves clients. No thread belongs to this
 module.
 """
 
@@ -31,7 +31,7 @@ _DROP_TIME = 0x80  # TCP_RXT_CONNDROPTIME of macOS: TCP_USER_TIMEOUT in seconds
 
 
 class Listening(Protocol):
-    """What a node uses of a socket that listens."""
+    """The methods of a listening socket that a node uses."""
 
     def accept(self) -> tuple[socket.socket, Any]: ...
 
@@ -46,14 +46,14 @@ class Transport(Protocol):
     """How nodes reach each other: by ``TCP``, or in the memory of a test (``raft/testing.py``)."""
 
     def listen(self, host: str, port: int) -> Listening:
-        """Raises AddressError."""
+        """Open a listening socket. Raises AddressError."""
 
     def dial(self, address: tuple[str, int], timeout_s: float) -> socket.socket:
-        """Raises OSError; ConnectionRefusedError only if nobody listens there."""
+        """Connect. Raises OSError; ConnectionRefusedError only if nobody listens there."""
 
 
 class AddressError(Exception):
-    """Nobody can listen on this address; the message says why."""
+    """Listening on this address failed; the message says why."""
 
 
 class AddressMissingError(AddressError):
@@ -61,7 +61,7 @@ class AddressMissingError(AddressError):
 
 
 class PortTakenError(AddressError):
-    """Another socket has the port. Its process may be about to end."""
+    """Another socket has the port. Its process may be about to exit."""
 
     def __init__(self, text: str, port: int) -> None:
         super().__init__(text)
@@ -132,7 +132,7 @@ class _Tcp:
     def listen(self, host: str, port: int) -> Listening:
         sock = listen(host, port)
         if not IS_LINUX:
-            sock.settimeout(ACCEPT_LOOK_S)  # elsewhere no cut ends a call of accept
+            sock.settimeout(ACCEPT_LOOK_S)  # elsewhere, shutdown does not interrupt accept
         return sock
 
 
@@ -140,15 +140,15 @@ TCP: Final[Transport] = _Tcp()
 
 
 def configure(sock: socket.socket, silence_s: float, unread_s: float = 0) -> None:
-    """Send without delay, and give the other side up once its host is silent for ``silence_s``.
+    """Set TCP_NODELAY, and time out once the other host is silent for ``silence_s``.
 
     To Linux a host that reads nothing is silent too. It has ``unread_s`` if that is longer.
     """
     if sock.family == socket.AF_UNIX:
         return  # nothing is delayed there, and the other side's end is always noticed
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    # TCP repeats a lost packet at ever longer intervals, up to two minutes. After a partition the
-    # connection would stay mute long after the network has healed, so give it up and dial anew.
+    # TCP retransmits at growing intervals, up to two minutes. After a partition the connection
+    # would stay mute long after the network has healed, so drop it and dial again.
     user_timeout_s = max(silence_s, unread_s)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(user_timeout_s * 1000))
@@ -174,7 +174,7 @@ def refuse_self_connection(sock: socket.socket) -> None:
 
 
 def cut(sock: socket.socket | Listening) -> None:
-    """End a connection that another thread uses. That thread notices, and closes the socket."""
+    """Shut down a connection that another thread uses. That thread notices, and closes it."""
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_RDWR)
 
@@ -209,7 +209,7 @@ def has_closed(sock: socket.socket) -> bool:
 def sends_no_more(sock: socket.socket) -> bool:
     """Whether the other side will send no more, even if what it has sent is not read yet.
 
-    Also if this side hears it no more.
+    Also true if this side has shut down its reading.
     """
     if not IS_LINUX:
         return has_ended(sock) or has_closed(sock)
@@ -219,7 +219,7 @@ def sends_no_more(sock: socket.socket) -> bool:
 
 
 def reason(error: Exception) -> str:
-    """An error in a few words, for the log."""
+    """A short description of an error, for the log."""
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
@@ -234,7 +234,7 @@ def send_without_waiting(sock: socket.socket, data: bytes) -> int:
 
 
 class Receiver:
-    """Receives what has arrived, on any socket. One thread at a time uses it."""
+    """Reads plain or TLS sockets without blocking, into one reused buffer. Not thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
         self._space = Space(bytes_max)

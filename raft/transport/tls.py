@@ -1,10 +1,11 @@
-"""TLS on a socket that behaves as a plain one.
+"""TLS sockets that two threads can read and write at once, and certificate loading.
 
-Python's own ``ssl.SSLSocket`` can't be read and written by two threads at a time, and here they are.
+Python's own ``ssl.SSLSocket`` can't be read and written by two threads at a time, and here they
+are.
 So the TLS engine works in memory, under a lock that no one holds while the network is slow, and the
 bytes go through the socket as always.
 
-Rule 1: whoever receives gets all that has been decrypted. Nobody is woken for bytes that wait here.
+Rule 1: a receiver gets all that has been decrypted. No poll reports bytes that are buffered here.
 Rule 2: ``send`` returns how many bytes have left, as always. The engine can't give back what it has
 encrypted. If a part of that does not leave at once, the last byte counts as not sent. The caller
 sends it again with the rest, and it is dropped.
@@ -27,8 +28,8 @@ from typing import Any, Final
 from raft.util.libc import DONT_WAIT, send_now
 from raft.util.text_file import without_mark
 
-RENEWED_BEFORE: Final = 0.1  # of a certificate's life is left: else somebody has forgotten it
-AUTHORITY_RENEWED_BEFORE_S: Final = 30 * 86400.0  # at most: it may live for decades
+RENEWED_BEFORE: Final = 0.1  # warn when less than this of a certificate's lifetime is left
+AUTHORITY_RENEWED_BEFORE_S: Final = 30 * 86400.0  # warn no earlier: a CA may be valid for decades
 WRONG_PURPOSE: Final = 26  # X509_V_ERR_INVALID_PURPOSE
 HELLO_BYTE: Final = b"\x16"  # every TLS connection begins with it, and no frame or request
 _RECORD_BYTES: Final = 16 * 1024
@@ -36,12 +37,12 @@ _CHUNK_BYTES: Final = 64 * 1024
 
 
 class TlsSocket(socket.socket):
-    """Takes over a connected socket."""
+    """A TLS connection that behaves like an ordinary socket. Takes over a connected one."""
 
     def __init__(
         self, sock: socket.socket, context: ssl.SSLContext, *, hostname: str | None = None
     ) -> None:
-        """``hostname`` is that of the server, if this side is the client. ``shake_hands`` has to follow."""
+        """``hostname`` is the server's, if this side is the client. Call ``handshake`` next."""
         timeout_s = sock.gettimeout()
         super().__init__(sock.family, sock.type, sock.proto, fileno=sock.detach())
         self.settimeout(timeout_s)
@@ -55,7 +56,7 @@ class TlsSocket(socket.socket):
         self._is_byte_owed = False  # rule 2
 
     def shake_hands(self, timeout_s: float) -> None:
-        """Raises OSError, of which ssl.SSLError is a kind."""
+        """Do the TLS handshake. Raises OSError, including its subclass ssl.SSLError."""
         deadline_s = time.monotonic() + timeout_s
         before_s = self.gettimeout()
         while True:
@@ -83,7 +84,7 @@ class TlsSocket(socket.socket):
 
     @property
     def has_certificate(self) -> bool:
-        """Whether the other side has shown one, which was checked."""
+        """Whether the other side has presented a verified certificate."""
         return bool(self._engine.getpeercert(binary_form=True))
 
     # ---- Receiving: one thread at a time ----
@@ -112,7 +113,7 @@ class TlsSocket(socket.socket):
                 return self.decrypted(received)
 
     def decrypted(self, received: bytes) -> bytes:
-        """What these bytes from the socket say, with all before them; b"" at the end.
+        """Add ciphertext from the socket, and return all available plaintext; b"" at the end.
 
         Raises BlockingIOError if more has to come first.
         """
@@ -126,7 +127,7 @@ class TlsSocket(socket.socket):
         return data
 
     def _decrypt_all(self) -> bytes | None:
-        """None: nothing is whole yet; b"" is the end. Each call of the engine is dear."""
+        """Decrypt all complete records; None if none, b"" at the end. Engine calls are costly."""
         parts: list[bytes] = []
         try:
             while not parts or self._engine.pending() or self._incoming.pending:
@@ -147,7 +148,7 @@ class TlsSocket(socket.socket):
                 self._incoming.write_eof()
 
     def _decrypt(self, bytes_max: int) -> bytes | None:
-        """None: nothing is there yet; b"" is the end."""
+        """Decrypt up to ``bytes_max``; None if nothing is available yet, b"" at the end."""
         with self._lock:
             try:
                 return self._engine.read(bytes_max)
@@ -200,7 +201,7 @@ class TlsSocket(socket.socket):
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Where a node's certificate is, its key, and the authority whose certificates it believes."""
+    """The paths of a node's certificate, its key, and the CA that it trusts."""
 
     certificate: Path
     key: Path
@@ -218,14 +219,14 @@ _KINDS: Final[tuple[_Kind, ...]] = (
 
 
 class CertificateError(Exception):
-    """The files can't be used. The text says which, and why."""
+    """The TLS files can't be used. The message says which, and why."""
 
 
 class Certificates:
-    """Contexts for TLS. They are made anew when a file has changed.
+    """A node's TLS contexts, reloaded when a certificate file changes.
 
-    While new files are copied, some are half there, or do not fit each other. Until all are good the
-    contexts from before are used.
+    While new files are being copied, some are incomplete or do not match. The previous contexts
+    stay in use until all are valid.
     """
 
     def __init__(self, files: TlsFiles, *, hint: str = "") -> None:
@@ -238,10 +239,12 @@ class Certificates:
         self._refresh()
 
     def for_callers(self, mode: ssl.VerifyMode | None = None) -> ssl.SSLContext:
-        """To accept connections: of clients, with ``mode`` for their certificates, or else of nodes.
+        """The context for accepting clients, with ``mode`` for their certificates, or else nodes.
 
-        Clients get session tickets. Each context has its own keys for these, so a session can be resumed
-        only with the same ``mode``, and only until a file changes. Nodes have to show a certificate, and
+        Clients get session tickets. Each context has its own keys for these, so a session can be
+        resumed
+        only with the same ``mode``, and only until a file changes. Nodes have to show a
+        certificate, and
         get no tickets: a node never reads from a connection that it has dialled.
         """
         if mode is None:
@@ -249,13 +252,13 @@ class Certificates:
         return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
 
     def for_peers(self) -> ssl.SSLContext:
-        """To dial other nodes."""
+        """The context for dialling other nodes."""
         return self._context((ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED, False))
 
     def trouble(self, now_s: float) -> str:
         """Why new files are not used, or why other nodes refuse this node's certificate or soon will.
 
-        It is for a person; "" if all is well. ``now_s`` is a Unix time.
+        Human-readable; "" if all is well. ``now_s`` is a Unix time.
         """
         try:
             self._refresh()
@@ -285,10 +288,11 @@ class Certificates:
         return "; ".join([*found, *self._ending_authorities(issuer, now_s)])
 
     def _ending_authorities(self, issuer: object, now_s: float) -> Iterator[str]:
-        """What to say of each authority that ends soon. ``issuer`` has signed this node's certificate.
+        """Yield a warning for each CA that expires soon. ``issuer`` signed this node's certificate.
 
-        Those that have signed the issuer count as much. Any other in the file may have signed what clients
-        show. If one of these has ended, it was told in time, and may have been replaced.
+        The CAs above the issuer count as much. Any other in the file may have signed client
+        certificates. If one of those has expired, it was reported in time, and may have been
+        replaced.
         """
         # By name. While an authority is renewed, both of its certificates may be there.
         latest = {each["subject"]: each for each in sorted(self._authorities, key=_end_s)}
@@ -321,7 +325,7 @@ class Certificates:
                 )
 
     def _context(self, kind: _Kind) -> ssl.SSLContext:
-        with suppress(CertificateError):  # ``trouble`` tells of it
+        with suppress(CertificateError):  # ``alarm`` reports it
             self._refresh()
         return self._contexts[kind]
 
@@ -353,7 +357,7 @@ class Certificates:
         return context
 
     def _read_authorities(self) -> list[dict[str, Any]]:
-        """All that the files hold. Some may stand behind the node's own certificate."""
+        """All CA certificates in the files. Some may follow the node's own certificate."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for path in filter(None, (self._files.certificate, self._files.authority)):
             context.load_verify_locations(path)
@@ -407,7 +411,7 @@ def _lack(path: Path, label: str) -> str:
 
 
 def _reason(error: OSError) -> str:
-    """What OpenSSL has against files that have the right PEM blocks."""
+    """Describe OpenSSL's error for files that have the right PEM blocks."""
     reason = getattr(error, "reason", None) or ""
     if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
         return "the key belongs to another certificate"

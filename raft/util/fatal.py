@@ -1,4 +1,4 @@
-"""Tells of a fault in a part without which the node can't go on."""
+"""Reports fatal errors of threads that the node can't run without."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import ContextDecorator
 
 
 class Guard(ContextDecorator):
-    """A context, or a decorator: an error of this kind that leaves it is told to ``on_fatal``."""
+    """Context manager and decorator that passes escaping errors of ``kind`` to ``on_fatal``."""
 
     def __init__(
         self, on_fatal: Callable[[BaseException], None], kind: type[BaseException] = BaseException

@@ -1,4 +1,4 @@
-"""How long things took, in classes that double."""
+"""A latency histogram with power-of-two buckets."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ class Durations:
         self.reset()
 
     def reset(self) -> None:
-        """Begin anew."""
         self.total_s = 0.0
         # How many took less than 2**n microseconds and, but for n = 0, not less than half of that.
         self.counts = [0] * 64
 
     def note(self, duration_s: float, count: int = 1) -> None:
-        """So many took this long."""
+        """Record ``count`` samples of this duration."""
         self.total_s += duration_s * count
         self.counts[int(duration_s * 1e6).bit_length()] += count

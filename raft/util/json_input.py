@@ -1,8 +1,8 @@
-"""Reads JSON that others have written.
+"""Parses untrusted JSON, with a limit on nesting.
 
-Python's json recurses, and Python 3.13 stops it only long after the stack of a thread of 1 MiB has
-ended, and the process with it. So the brackets are counted first. ``json.loads`` is for what this
-process has written itself.
+Python's json recurses, and Python 3.13 stops it only long after a thread's 1 MiB stack has
+overflowed and crashed the process. So the brackets are counted first. ``json.loads`` is for what
+this process has written itself.
 
 No I/O.
 """

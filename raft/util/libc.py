@@ -53,7 +53,7 @@ def send_in_steps(sock: socket.socket, data: bytes | memoryview) -> int:
 
 
 class Space:
-    """Memory to receive into. One thread at a time uses it."""
+    """A reusable buffer for non-blocking reads. One thread at a time uses it."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -99,7 +99,7 @@ _RWF_DSYNC: Final = 2
 
 
 def durable_write() -> Callable[[int, bytes, int], int] | None:
-    """Writes and syncs in one call, for Pythons without ``os.RWF_DSYNC``.
+    """A pwrite that also syncs, for Pythons without ``os.RWF_DSYNC``.
 
     None if the C library has no such call either. Other threads run while it waits.
     """

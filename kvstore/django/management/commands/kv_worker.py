@@ -22,7 +22,7 @@ else:
 
 
 class Command(BaseCommand):
-    """Ends after the present task on SIGTERM and SIGINT, and at once on the second one."""
+    """The task worker. Exits after the current task on SIGTERM or SIGINT; at once on a second."""
 
     help = "Run tasks, one at a time. Start more workers to run several at once."
 
