@@ -42,7 +42,7 @@ from benchmarks.harness.systems import (
 )
 from benchmarks.harness.workload import LoadError
 
-HERE: Final = Path(__file__).parent
+CLIENTS: Final = Path(__file__).with_name("clients")
 JOBS_S_MAX: Final = 600.0  # for all jobs of an application
 WAITS: Final = 500
 
@@ -62,7 +62,7 @@ def _bullmq(directory: Path) -> Sequence[str]:
     npm = ("npm", "install", "--silent", "--no-audit", "--no-fund", "bullmq", "ioredis")
     subprocess.run(npm, cwd=directory, check=True)
     # A program finds only packages that lie beside it.
-    return ("node", str(shutil.copy(HERE / "application_bullmq.mjs", directory)))
+    return ("node", str(shutil.copy(CLIENTS / "application_bullmq.mjs", directory)))
 
 
 def _python(module: str) -> Callable[[Path], Sequence[str]]:
@@ -70,7 +70,7 @@ def _python(module: str) -> Callable[[Path], Sequence[str]]:
 
 
 def _sidekiq(_: Path) -> Sequence[str]:
-    return ("ruby", str(HERE / "application_sidekiq.rb"))
+    return ("ruby", str(CLIENTS / "application_sidekiq.rb"))
 
 
 APPLICATIONS: Final = {

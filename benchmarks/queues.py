@@ -46,7 +46,7 @@ from benchmarks.harness.report import add_record_option, machine_facts, report, 
 from benchmarks.harness.systems import ROOT, require, scratch_directory, wait_until
 from benchmarks.redis_clients import kill
 
-HERE: Final = Path(__file__).parent
+CLIENTS: Final = Path(__file__).with_name("clients")
 WORKERS: Final = 6  # of each library
 ROUND_S: Final = 24.0  # from one kill to the next, at least: Redis needs so long to be whole again
 CALM_S: Final = 1.0  # before each kill
@@ -107,7 +107,7 @@ class Library(NamedTuple):
 
 def _python(name: str, package: str, *worker: str) -> Library:
     run = (sys.executable, "-m")
-    producer = (*run, f"benchmarks.queue_{package}")
+    producer = (*run, f"benchmarks.clients.queue_{package}")
     return Library(name, version(package), (*run, *worker), producer)
 
 
@@ -132,7 +132,7 @@ def _bullmq(directory: Path) -> Library:
     npm = ("npm", "install", "--silent", "--no-audit", "--no-fund", "bullmq", "ioredis")
     subprocess.run(npm, cwd=directory, check=True)
     # A program finds only packages that lie beside it.
-    run = ("node", str(shutil.copy(HERE / "queue_bullmq.mjs", directory)))
+    run = ("node", str(shutil.copy(CLIENTS / "queue_bullmq.mjs", directory)))
     manifest = json.loads((directory / "node_modules" / "bullmq" / "package.json").read_text())
     return Library("BullMQ", manifest["version"], (*run, "worker"), run)
 

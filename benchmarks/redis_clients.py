@@ -43,7 +43,7 @@ from benchmarks.harness.report import add_record_option, machine_facts, report, 
 from benchmarks.harness.systems import require, run_tool, scratch_directory, wait_until
 from kvstore.settings.address import Address
 
-HERE: Final = Path(__file__).parent
+CLIENTS: Final = Path(__file__).with_name("clients")
 CALM_S: Final = 1.0  # before each fault
 FOLLOW_S: Final = 2.0  # for clients to find the new primary, before the old one is back
 ERRORS_SHOWN: Final = 3  # of each round
@@ -132,9 +132,9 @@ def install(directory: Path) -> Iterator[Library]:
         pip = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
         subprocess.run([*pip, "--target", str(target), f"redis=={major}.*"], check=True)
         # A program finds what lies beside it before anything that is installed.
-        shutil.copy(HERE / "incrementer.py", target)
+        shutil.copy(CLIENTS / "incrementer.py", target)
         yield _library("redis-py", str(major), sys.executable, str(target / "incrementer.py"))
-    shutil.copy(HERE / "incrementer.mjs", directory)
+    shutil.copy(CLIENTS / "incrementer.mjs", directory)
     npm = ("npm", "install", "--silent", "--no-audit", "--no-fund")
     subprocess.run([*npm, "ioredis", "redis"], cwd=directory, check=True)
     for name, package in (("ioredis", "ioredis"), ("node-redis", "redis")):
@@ -142,9 +142,9 @@ def install(directory: Path) -> Iterator[Library]:
         command = ("node", str(directory / "incrementer.mjs"), name)
         yield _library(name, manifest["version"], *command)
     version = run_tool(["php", "-r", "echo phpversion('redis');"])
-    yield _library("phpredis", version, "php", str(HERE / "incrementer.php"))
+    yield _library("phpredis", version, "php", str(CLIENTS / "incrementer.php"))
     version = run_tool(["ruby", "-r", "redis", "-e", "print Redis::VERSION"])
-    yield _library("redis-rb", version, "ruby", str(HERE / "incrementer.rb"))
+    yield _library("redis-rb", version, "ruby", str(CLIENTS / "incrementer.rb"))
 
 
 def _library(name: str, version: str, *command: str) -> Library:

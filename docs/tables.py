@@ -37,6 +37,7 @@ _PURPOSES: Final = {
     "tests/dumps/": "Files that Redis and Valkey have written, and keys that go there and come back",
     "tests/fuzzing/": "Changed bytes wherever bytes come in",
     "tests/kvstore/": "The store, its commands, client library and servers",
+    "tests/kvstore/cluster/": "Tests that span packages, on real nodes",
     "tests/libraries/": "Redis' client libraries in several languages",
     "tests/libraries/queues/": "Task queues with real workers",
     "tests/libraries/queues/programs/": "The tasks and producers of a project that uses such a queue",
@@ -46,7 +47,7 @@ _PURPOSES: Final = {
     "tests/raft/": "Consensus: the core by the paper, the log on disk, links",
     "tests/raft/scenarios/": "Stories about Raft, with their traces",
     "tests/raft/support/": "Helpers that need only the library: servers, disks, a small state machine",
-    "tests/roads/": "Each rule for requests, on each road to the data",
+    "tests/request_paths/": "Each rule for requests, on each road to the data",
     "tests/simulation/": "Whole clusters in one process, with faults drawn from a seed",
     "tests/support/": "Nodes, faults, a checker of histories",
     "tests/support/mac/": "Makes Python on Linux behave as on macOS",
@@ -184,7 +185,10 @@ def _purpose(path: str) -> str:
             return purpose
     if path.endswith("/"):
         package = f"{path}__init__.py"
-        return _purpose(package) if (ROOT / package).exists() else ""
+        if (ROOT / package).exists():
+            return _purpose(package)
+        source = path.removeprefix("tests/")
+        return f"Tests of `{source}`" if (ROOT / source).is_dir() else ""
     text = " ".join(_opening((ROOT / path).read_text(encoding="utf-8", errors="replace")).split())
     return re.split(r"(?<=[.?])\s", text, maxsplit=1)[0].replace("``", "`").rstrip(":.")
 
@@ -193,8 +197,10 @@ def _opening(text: str) -> str:
     """The first paragraph of a file's docstring or comment, or the title of a page."""
     if docstring := re.match(r'(?:"""|/\* )(.+?)(?:\n\n|"""|\*/)', text, re.DOTALL):
         return docstring[1]
-    comment = re.match(r"(?:(?:#!|<).*\n|\n)*((?:(?:#|//) .*\n)+)", text)
-    return re.sub(r"^(?:#|//) (?:\d+\. )?", "", comment[1], flags=re.MULTILINE) if comment else ""
+    comment = re.match(r"(?:(?:#!|<).*\n|\n)*((?:(?:#|//|--) .*\n)+)", text)
+    return (
+        re.sub(r"^(?:#|//|--) (?:\d+\. )?", "", comment[1], flags=re.MULTILINE) if comment else ""
+    )
 
 
 def _table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

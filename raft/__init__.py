@@ -9,6 +9,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raft.util.aliases import MOVED_MODULES, install_old_modules
+
 if TYPE_CHECKING:
     from raft.apply.file_state import State
     from raft.core.config import NodeConfig
@@ -67,9 +69,12 @@ __all__ = [
 
 # Cheapest imports first.
 _MODULES = (
-    *("version", "errors", "membership", "config", "disk_format", "tls", "sockets"),
-    *("machine", "state", "node", "replica"),
+    *("core.version", "core.errors", "core.membership", "core.config", "storage.wal_format"),
+    *("transport.tls", "transport.sockets", "core.state_machine", "apply.file_state", "status"),
+    *("node", "replica"),
 )
+
+install_old_modules()
 
 
 def __getattr__(name: str) -> object:
@@ -82,6 +87,8 @@ def __getattr__(name: str) -> object:
             found = import_module(f"raft.{module}")
             if getattr(found, name, None) is not None:
                 return getattr(found, name)
+    if f"raft.{name}" in MOVED_MODULES:
+        return import_module(f"raft.{name}")
     raise AttributeError(f"module 'raft' has no attribute {name!r}")
 
 

@@ -26,7 +26,7 @@ sys.dont_write_bytecode = False
 
 # The README's command installs only what its own tests need. These are proofs.
 if find_spec("django") is None:
-    collect_ignore = ["kvstore/test_django_tasks.py", "libraries/test_python.py"]
+    collect_ignore = ["kvstore/django/test_tasks.py", "libraries/test_python.py"]
 
 # The time for processes to end after a signal. Only a module that leaves one running waits this
 # long.

@@ -109,7 +109,7 @@ def test_program_when_another_package_has_a_name_of_ours_then_names_it(
     ("module", "name", "lacks", "file"),
     [
         ("benchmarks.compare", "compare.py", "psutil", "requirements.txt"),
-        ("benchmarks.scripts", "scripts.py", "redis", "requirements-dev.txt"),
+        ("benchmarks.queues", "queues.py", "redis", "requirements-dev.txt"),
         ("tests.chaos", "chaos", "redis", "requirements-dev.txt"),
         ("tests.simulation.batch", "batch.py", "coverage", "requirements-dev.txt"),
     ],
@@ -187,5 +187,6 @@ def test_program_that_needs_only_the_errors_loads_little() -> None:
     )
 
     assert done.stdout.split() == [
-        *("__future__", "kvstore", "kvstore.errors", "kvstore.startup", "raft", "raft.core.errors")
+        *("__future__", "kvstore", "kvstore.errors", "kvstore.startup"),
+        *("raft", "raft.core", "raft.core.errors", "raft.util", "raft.util.aliases"),
     ]

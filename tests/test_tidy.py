@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from functools import cache
 from graphlib import TopologicalSorter
@@ -24,8 +25,9 @@ from tests.support.program import ROOT, sources
 # ``raft``.
 LAYERS: Final = (
     "programs",
-    *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.service", "kvstore.scripts"),
-    *("kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django", "kvstore.client"),
+    *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.handlers", "kvstore.service"),
+    *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
+    "kvstore.client",
     *(
         "kvstore.settings",
         "kvstore.commands",
@@ -45,6 +47,7 @@ SHARED: Final = (
     *(
         "kvstore.errors",
         "kvstore.manual",
+        "kvstore.reporting",
         "kvstore.shards",
         "kvstore.startup",
         "kvstore.version",
@@ -182,22 +185,28 @@ def test_imports_point_downwards() -> None:
     assert not upwards
 
 
-# Each client knows the service, which has a list of them all. What answers other nodes can ask all of its parts.
-# Of each two, one imports the other only as a type.
-KNOW_EACH_OTHER: Final = {
-    "kvstore.service.service": {"kvstore.service.client"},
-    "kvstore.service.cluster_query": {"kvstore.service.service"},
-}
+def test_modules_import_each_other_without_a_cycle() -> None:
+    """Imports for type checking count too."""
+    graph = {module: _imports(path) & set(MODULES) for module, path in MODULES.items()}
+
+    TopologicalSorter(graph).prepare()  # raises CycleError, which names the cycle
 
 
-def test_imports_make_no_circle() -> None:
-    """Neither between the packages nor inside of one."""
-    graph = {
-        module: (_imports(path) & set(MODULES)) - KNOW_EACH_OTHER.get(module, set())
-        for module, path in MODULES.items()
-    }
+def test_packages_import_each_other_without_a_cycle() -> None:
+    graph: dict[Path, set[Path]] = {}
+    for module, path in MODULES.items():
+        if module not in FACES:
+            imported = {MODULES[name].parent for name in _imports(path) & set(MODULES)}
+            graph.setdefault(path.parent, set()).update(imported - {path.parent})
 
-    TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle
+    TopologicalSorter(graph).prepare()
+
+
+def test_no_package_has_more_than_25_modules() -> None:
+    """A listing of a folder should show its architecture."""
+    sizes = Counter(path.parent for path in SOURCES if path.name != "__init__.py")
+
+    assert [_name(folder) for folder, size in sizes.items() if size > 25] == []
 
 
 def test_tools_import_nothing_that_runs_in_a_node() -> None:
@@ -236,7 +245,9 @@ def test_library_does_not_speak_of_the_store() -> None:
     """Its users have neither its programs, its flags and its pages, nor its words."""
     words = r"kv_?-?store|cluster_manager|docs/|Redis|\b(primar|secondar)(y|ies)\b| --[a-z]{3}|the store"
 
-    found = _lines_with(re.compile(words), [*(ROOT / "raft").glob("*.*")])
+    found = _lines_with(
+        re.compile(words), [*(ROOT / "raft").glob("*.*"), *(ROOT / "raft").glob("*/*.py")]
+    )
 
     # Except for the warning that both distributions own this package.
     assert not [line for line in found if not re.search("`kv-store-server`|pip install --", line)]

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from benchmarks.harness.workload import USUAL, WORKLOADS, Workload
 from docs.tables import DOCS, put
 
-RESULTS: Final = Path(__file__).parent / "results"
+RESULTS: Final = Path(__file__).parents[1] / "results"
 PAGE_COLUMNS: Final = 118
 
 Figures = Mapping[str, Any]  # as in JSON

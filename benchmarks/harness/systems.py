@@ -49,7 +49,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import ask
 from kvstore.manager.ports import free_ports
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "benchmarks" / "data"
 MEMORY_FILESYSTEMS = {"tmpfs", "ramfs"}
 NODES = 3

@@ -41,7 +41,7 @@ from tests.raft.support.raft_servers import (
     remove_member,
 )
 
-SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
+SCENARIOS = sorted((Path(__file__).parents[1] / "scenarios").glob("*.txt"))
 INDENT = "    "
 
 

@@ -28,7 +28,7 @@ FRAME_TYPES: Final = {1: range(3, 11), 4: (*range(11, 17), 19), 6: range(20, 23)
 READER: Final = f"""
 import sys
 try:
-    from raft.transport.frames import FrameDecoder, FrameError
+    from raft.frames import FrameDecoder, FrameError
 except ImportError:
     from raft_frames import FrameDecoder, FrameError
 

@@ -18,7 +18,7 @@ from kvstore.version import PROGRAM
 from tests.support.cluster import PATIENCE_S, eventually
 from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked
 
-_TEXT = Path(__file__).with_name("waiting.txt").read_text()
+_TEXT = Path(__file__).with_name("blocking_cases.txt").read_text()
 
 
 @pytest.mark.slow

@@ -1,0 +1,97 @@
+"""Keeps released names working after a rename: import paths, members and keyword arguments.
+
+The tables for this package are below. An old module is created when it is first imported, and looks its
+attributes up in the module that replaced it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial, wraps
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Final, TypeVar, cast
+
+MethodT = TypeVar("MethodT", bound=Callable[..., Any])
+
+# The modules of 0.6.0 that define the public names, or what it takes to wire a RaftNode.
+MOVED_MODULES: Final = {
+    "raft.config": "raft.core.config",
+    "raft.core": "raft.core.consensus",
+    "raft.disk_format": "raft.storage.wal_format",
+    "raft.disk_log": "raft.storage.wal",
+    "raft.driver": "raft.driver.driver",
+    "raft.entries": "raft.core.entries",
+    "raft.errors": "raft.core.errors",
+    "raft.founding": "raft.driver.bootstrap",
+    "raft.listener": "raft.transport.listener",
+    "raft.machine": "raft.core.state_machine",
+    "raft.membership": "raft.core.membership",
+    "raft.messages": "raft.core.messages",
+    "raft.parts": "raft.core.chunks",
+    "raft.sockets": "raft.transport.sockets",
+    "raft.state": "raft.apply.file_state",
+    "raft.tls": "raft.transport.tls",
+    "raft.trust": "raft.transport.peer_auth",
+    "raft.version": "raft.core.version",
+    "raft.waiting": "raft.requests.pending",
+    "raft.witness": "raft.apply.witness",
+}
+# Names in those modules.
+RENAMED: Final[Mapping[str, str]] = {}
+# Of RaftNode.
+NODE_MEMBERS: Final = {"outdate": "reject_older_than", "stands_still": "halt_reason"}
+NODE_KEYWORDS: Final = {
+    "basis": "acl_index",
+    "blind": "ack_before_apply",
+    "may_follow": "forward_to_leader",
+    "needs_stamp": "needs_timestamp",
+}
+
+
+def old_attribute(old_module: str, name: str) -> object:
+    """What ``old_module.name`` was in 0.6.0. Raises AttributeError."""
+    if name.startswith("__"):
+        raise AttributeError(f"module {old_module!r} has no attribute {name!r}")
+    module = import_module(MOVED_MODULES[old_module])
+    return getattr(module, name if hasattr(module, name) else RENAMED.get(name, name))
+
+
+class OldModuleImporter:
+    """A finder and loader for ``sys.meta_path`` that creates the modules of MOVED_MODULES."""
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MOVED_MODULES else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Use the default module type."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        names = vars(import_module(MOVED_MODULES[module.__name__]))
+        public = [name for name in names if not name.startswith("_")]  # for ``import *``
+        vars(module).update(__all__=public, __getattr__=partial(old_attribute, module.__name__))
+
+
+def install_old_modules() -> None:
+    """Let ``import raft.errors`` and the other old paths work."""
+    sys.meta_path.append(OldModuleImporter())
+
+
+def alias_members(cls: type, renamed: Mapping[str, str]) -> None:
+    """Give methods and properties their old names too."""
+    for old, new in renamed.items():
+        setattr(cls, old, getattr(cls, new))
+
+
+def old_keywords(method: MethodT) -> MethodT:
+    """Let a method of RaftNode accept the old names of its keyword arguments."""
+
+    @wraps(method)
+    def call(*args: Any, **keywords: Any) -> Any:
+        if not NODE_KEYWORDS.keys().isdisjoint(keywords):
+            keywords = {NODE_KEYWORDS.get(name, name): value for name, value in keywords.items()}
+        return method(*args, **keywords)
+
+    return cast(MethodT, call)
