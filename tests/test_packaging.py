@@ -141,7 +141,8 @@ with raft.testing.Cluster(Nothing) as cluster:
     said = run_program((sys.executable, "-S", "-c", program), tmp_path, {"PYTHONPATH": str(site)})
 
     assert said.splitlines()[-1] == "4"
-    assert {p.name for p in site.glob("*/*.py")} == {p.name for p in (ROOT / "raft").glob("*.py")}
+    modules = {path.relative_to(ROOT) for path in sources() if path.is_relative_to(ROOT / "raft")}
+    assert {path.relative_to(site) for path in site.glob("raft/**/*.py")} == modules
 
 
 def answers(client: KVStoreClient) -> bool:

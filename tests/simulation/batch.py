@@ -28,8 +28,11 @@ import coverage
 from tests.support.program import ROOT
 
 CORE = [
-    f"raft/{name}.py"
-    for name in ("core", "election_timer", "leadership", "learners", "log", "membership", "reads")
+    *(
+        f"raft/core/{name}.py"
+        for name in ("consensus", "election_timer", "leadership", "learners", "log", "membership")
+    ),
+    "raft/requests/read_index.py",
 ]
 TRACED_CHUNK = 5  # histories that one process measures
 
