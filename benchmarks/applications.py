@@ -1,4 +1,4 @@
-"""How long jobs of BullMQ, Celery, Icinga and Sidekiq take with this store and with Redis, in turns.
+"""How long jobs of BullMQ, Celery, Icinga and Sidekiq take with this store and with Redis, interleaved.
 
     python -m benchmarks.applications --record
     python -m benchmarks.applications --before ../before --only bullmq
@@ -212,7 +212,7 @@ def main() -> None:
         versions += (f"{name}kv {cluster.version()}" for name, cluster in clusters.items())
         note = (
             f"Load average before: {load:.1f}. Versions: {', '.join(versions)}. Medians of {args.rounds} "
-            f"runs, in turns. `WAIT 1` after a write takes another {wait_ms(real.port):.2f} ms."
+            f"runs, interleaved. `WAIT 1` after a write takes another {wait_ms(real.port):.2f} ms."
         )
     figures = {"runs": with_recorded(runs) if args.record else runs}
     report("applications", machine, figures, is_recorded=args.record, note=note)

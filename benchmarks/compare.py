@@ -82,7 +82,7 @@ def main() -> int:
         }
         for (workload, system), runs in samples.items()
     ]
-    note = f"Versions: {', '.join(versions)}. Medians of {effort.rounds} runs of {effort.seconds:g} s, in turns."
+    note = f"Versions: {', '.join(versions)}. Medians of {effort.rounds} runs of {effort.seconds:g} s, interleaved."
     name = "waitaof" if args.waitaof else "compare"
     report(name, machine, {"throughput": throughput}, is_recorded=args.record, note=note)
     return 1 if failed or not samples else 0

@@ -122,7 +122,7 @@ def main() -> int:
                 "versions": [cluster.version() for cluster in clusters],
                 "pipelines": {title: medians(*both) for title, both in times.items()},
             }
-        note = f"Medians of {args.rounds} rounds, in turns."
+        note = f"Medians of {args.rounds} rounds, interleaved."
         report("pipelines", machine, figures, is_recorded=args.record, note=note)
     except (ManagerError, OSError, KVError) as error:
         print(f"pipelines: {error}", file=sys.stderr)

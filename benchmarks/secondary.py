@@ -45,7 +45,7 @@ def main() -> int:
             sys.exit(f"secondary: {error}")
         finally:
             cluster.stop()
-    note = f"Medians of {ROUNDS} rounds of {REQUESTS} requests, in turns."
+    note = f"Medians of {ROUNDS} rounds of {REQUESTS} requests, interleaved."
     report("secondary", machine, {"workloads": rows}, is_recorded=args.record, note=note)
     return 0
 

@@ -312,7 +312,7 @@ def failovers(figures: Figures) -> str:
         if cells:
             rows.append([client, *cells, f"{lost:,}", f"{twice:,}"])
     heads = [head for title in FAILOVERS.values() for head in (f"{title}: longest wait", "errors")]
-    return markdown(["", *heads, "writes lost", "done twice"], rows)
+    return markdown(["", *heads, "writes lost", "duplicates"], rows)
 
 
 # ---- Queues --------------------------------------------------------------------------------------
@@ -353,8 +353,8 @@ def pipelines(figures: Figures) -> str:
 FATES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "refused": lambda run: f"{run['refused']:,}",
     "lost": lambda run: f"{run['lost']:,}",
-    "done twice": lambda run: f"{run['twice']:,}",
-    "workers ended": lambda run: f"{run['ended']:,}",
+    "duplicates": lambda run: f"{run['twice']:,}",
+    "worker exits": lambda run: f"{run['ended']:,}",
     "longest pause": lambda run: f"{run['pause_s']:.1f} s",
 }
 BESIDE: Final = {"this store": "kv", "Redis with Sentinel": "redis"}  # with their colours
